@@ -102,6 +102,10 @@ setup_clients() {
     (cd "$tools/clients-js" && npm install --ignore-scripts --no-audit --no-fund --loglevel error)
     cp $wanted "$tools/clients-js/installed.json"
   fi
+  # Only conda-forge has MinIO. Its test is skipped without it.
+  if command -v micromamba >/dev/null && [ ! -x "$tools/minio/bin/minio" ]; then
+    micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server >&2
+  fi
   wanted=cli/tests/clients/requirements.txt
   cmp -s $wanted "$tools/clients/requirements.txt" && return 0
   say "installing the S3 clients for Python (once)"

@@ -149,7 +149,7 @@ run_pytest() {
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
 
   GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} GLOBALFS_DELAYED_S3=$CARGO_TARGET_DIR/debug/examples/delayed_s3 \
-    GLOBALFS_NODE_MODULES=$tools/clients-js PYTHONPATH=$site:cli/tests PATH=$tools/clients/bin:$PATH \
+    GLOBALFS_NODE_MODULES=$tools/clients-js PYTHONPATH=$site:cli/tests PATH=$tools/clients/bin:$PATH:$tools/minio/bin \
     .config/own-mounts python -B -m pytest --durations 10 "$@"
 }
 

@@ -206,6 +206,22 @@ impl Error {
         matches!(self, Error::Bucket { reason, .. } if reason.ends_with(crate::bucket::failure::ARCHIVED))
     }
 
+    /// Whether a slice could not be read because its source no longer has the imported bytes, and no bucket has a copy.
+    #[must_use]
+    pub fn is_object_gone(&self) -> bool {
+        let Error::Get {
+            tried,
+            class: ErrorClass::Missing,
+            ..
+        } = self
+        else {
+            return false;
+        };
+        tried
+            .iter()
+            .any(|attempt| attempt.region.is_none() && attempt.attempts > 0)
+    }
+
     /// What the caller should do about it.
     #[must_use]
     pub fn class(&self) -> ErrorClass {

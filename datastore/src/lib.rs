@@ -31,14 +31,16 @@ use blob::FRAME_BYTES;
 
 pub use blob::{BlobId, BlobKind, BlobRef};
 pub use block::{BlockTable, Part};
+pub use bucket::amendment::Amendment;
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
 pub use bucket::description::Description;
-pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
+pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload, PutCondition};
 pub use bucket::keys::BucketKeys;
 pub use bucket::link::{Direct, Link, Unreachable};
+pub use bucket::object_checksum::ChecksumTest;
 pub use bucket::simulated::{OpenBucket, simulate_clouds};
-pub use bucket::source_listing::{ListedSourceObject, SourceListing};
+pub use bucket::source_listing::{ListedSourceObject, RequestCounts, SourceListing};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::shared::{SharedCache, SharedData, Trial, Warm};

@@ -120,3 +120,6 @@ pub const IMPORT_LEVEL: Level = Level(8);
 
 /// Every cluster has a roster, which may admit all machines that its authority has certified.
 pub const PLANNER_LEVEL: Level = Level(9);
+/// Directories have records of what was imported into them, a changed import gets bytes of its own, and groups know
+/// which imported objects are gone.
+pub const IMPORT_RECORDS_LEVEL: Level = Level(9);

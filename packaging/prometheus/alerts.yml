@@ -82,6 +82,17 @@ groups:
         for: 1h
         annotations:
           summary: "A promise has been under repair or unconfirmed for an hour. See `globalfs doctor`."
+      - alert: GlobalfsImportedFilesUnreadable
+        expr: max by (source) (globalfs_source_unreadable_slices) > 0
+        for: 1m
+        annotations:
+          summary: "Files of source {{ $labels.source }} cannot be read: their objects have changed or are gone. `globalfs status` shows what to do."
+      - alert: GlobalfsSourceStale
+        # Only the primary of `global` reports it, and a new one counts from zero.
+        expr: max by (source) (globalfs_source_age_seconds > 3 * globalfs_source_interval_seconds + 60)
+        for: 5m
+        annotations:
+          summary: "Source {{ $labels.source }} has not been imported for {{ $value | humanizeDuration }}. `globalfs source list` shows the reason."
       - alert: GlobalfsCertificateExpires
         expr: globalfs_node_certificate_expiry_unix_seconds - time() < 30 * 86400
         annotations:

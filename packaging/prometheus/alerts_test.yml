@@ -71,3 +71,32 @@ tests:
         exp_alerts:
           - exp_annotations:
               summary: "Data lack a protection that was asked for. `globalfs doctor` names them, and the remedy."
+
+  - name: the objects of imported files change, and only those of one source are refreshed
+    interval: 1m
+    input_series:
+      - { series: 'globalfs_source_unreadable_slices{instance="eu-1", source="lake"}', values: 0 0 3 3 3 }
+      - { series: 'globalfs_source_unreadable_slices{instance="eu-1", source="followed"}', values: 0 1 0 0 1 }
+    alert_rule_test:
+      - alertname: GlobalfsImportedFilesUnreadable
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { source: lake }
+            exp_annotations:
+              summary: "Files of source lake cannot be read: their objects have changed or are gone. `globalfs status` shows what to do."
+
+  - name: the passes over one source fail, while a large one is within its stretched interval
+    interval: 1m
+    input_series:
+      - { series: 'globalfs_source_age_seconds{source="lake", folder="a", directory="7"}', values: 0+60x12 }
+      - { series: 'globalfs_source_interval_seconds{source="lake", folder="a", directory="7"}', values: 60x12 }
+      - { series: 'globalfs_source_age_seconds{source="large", folder="b", directory="8"}', values: 3000+60x12 }
+      - { series: 'globalfs_source_interval_seconds{source="large", folder="b", directory="8"}', values: 3600x12 }
+    alert_rule_test:
+      - { alertname: GlobalfsSourceStale, eval_time: 9m }
+      - alertname: GlobalfsSourceStale
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { source: lake }
+            exp_annotations:
+              summary: "Source lake has not been imported for 11m 0s. `globalfs source list` shows the reason."

@@ -12,6 +12,7 @@
 
 mod observations;
 mod ordering;
+mod sources;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use crate::storage::wal::LogRetention;
 
 pub use observations::{BucketReport, LayoutReport, Observations, ProbeRequests};
 pub(crate) use ordering::of_core;
+pub use sources::{FollowStatus, SourceRequests, SourceStatus};
 pub use upgrade::{OlderClient, UpgradeObstacle};
 
 /// The status of one node.

@@ -78,8 +78,8 @@ Exit code 5 if the backup is off, behind, or cannot be written somewhere.")]
   globalfs backup verify --config cluster.toml --keys /safe/content.keys
   globalfs backup verify --recovery /safe/recovery
 
-It needs only the buckets and the key file. Exit code 5 if a restore would lose more than the last seconds, or an \
-object is damaged.")]
+It needs only the buckets, the key file, and the keys of imported buckets. Exit code 5 if a restore would lose more \
+than the last seconds, an object is damaged, or imported files cannot be read from their source.")]
     Verify {
         #[command(flatten)]
         source: Source,

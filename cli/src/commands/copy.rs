@@ -14,6 +14,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::units::ByteSize;
 use datastore::BucketConfig;
+use fs_client::connect::topology;
 use fs_fuse::mounts;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -35,9 +36,13 @@ const MEMORY_MIN: ByteSize = ByteSize(64 << 20);
   globalfs copy --region eu s3://old/logs globalfs:/eu/logs --exclude '*.tmp'
   globalfs copy --region eu globalfs:/eu/results gs://out/results --delete --dry-run
   globalfs copy --region eu globalfs:/eu/db/.snapshots/nightly /backup/db
+  globalfs copy --region eu globalfs:/eu/lake s3://lake/set --keys writer.keys
 
 The entries of a directory go into the target, with or without a slash at its end. Each file appears whole, and a \
-repeated run skips those of equal size and time. If some paths fail, the exit code is 6.")]
+repeated run skips those of equal size and time. If some paths fail, the exit code is 6.
+
+A copy into an imported folder sends back what is new or changed here. It never overwrites an object that has changed \
+there since the last import, and refuses --delete.")]
 pub struct CopyArgs {
     /// A local path, globalfs:/PATH, or s3://, gs:// or az://BUCKET/PREFIX
     source: OsString,
@@ -88,7 +93,7 @@ pub struct CopyArgs {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     path_style: Option<bool>,
     /// A file such as ~/.aws/credentials [default: the environment]
-    #[arg(long, value_name = "FILE", help_heading = BUCKETS)]
+    #[arg(long, visible_alias = "keys", value_name = "FILE", help_heading = BUCKETS)]
     credentials_file: Option<PathBuf>,
     /// The section of that file
     #[arg(long, value_name = "NAME", requires = "credentials_file", help_heading = BUCKETS)]
@@ -125,7 +130,14 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         (Some(cluster), args.region.or(region))
     } else {
         // The copy needs no cluster. If there is one, it is passed on so that its buckets are protected.
-        (find::current(globals).ok().map(|(cluster, _)| cluster), None)
+        (protected_cluster(globals, &source, &args.source, &target)?, None)
+    };
+    // Only the topology tells which folders are imported, and so must not be overwritten blindly.
+    let cluster = match cluster {
+        Some(cluster) if cluster.is_topology_unknown && target.is_in_bucket() => {
+            Some(topology::required(&Cluster::load(&cluster.file)?)?)
+        }
+        cluster => cluster,
     };
 
     let CopyArgs {
@@ -184,6 +196,10 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
 
     let report = bulk_copy::run(&plan, &progress)?;
     print(&report, dry_run, json);
+    if report.conflicts > 0 && report.conflicts == report.failed && !report.interrupted {
+        tell!("globalfs: some files were not sent; resolve their conflicts, and repeat the command");
+        return Ok(Exit::Partly);
+    }
     let (exit, advice) = match report {
         Report { interrupted: true, .. } => (Exit::Interrupted, "the copy was interrupted"),
         Report { failed: 1.., .. } => (Exit::Partly, "some paths have failed"),
@@ -191,6 +207,21 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     };
     tell!("globalfs: {advice}; the same command continues with what is left");
     Ok(exit)
+}
+
+/// The cluster of a copy outside the volume, if there is one. It must load if the user has named it, or if files of its
+/// mount go to a bucket.
+fn protected_cluster(globals: &Globals, source: &Location, path: &OsStr, target: &Location) -> Result<Option<Cluster>> {
+    let mut mounted = None;
+    // A container may lack /proc.
+    if source.is_local() && target.is_in_bucket() && matches!(mounts::holding(Path::new(path)), Ok(Some(_))) {
+        mounted = Some(Path::new(path));
+    }
+    match find::cluster(globals.config.as_deref(), mounted) {
+        Ok(file) => Ok(Some(topology::current(file))),
+        Err(failure) if globals.config.is_some() || mounted.is_some() => Err(failure),
+        Err(_) => Ok(None),
+    }
 }
 
 /// Keeps where a value has come from.
@@ -251,6 +282,7 @@ fn print(report: &Report, dry_run: bool, json: bool) {
         bytes,
         updated,
         unchanged,
+        outdated,
         deleted,
         ignored,
         failed,
@@ -259,6 +291,7 @@ fn print(report: &Report, dry_run: bool, json: bool) {
     let others = [
         (updated, "updated"),
         (unchanged, "unchanged"),
+        (outdated, "changed only in the bucket"),
         (deleted, "deleted"),
         (ignored, "left out"),
         (failed, "failed"),

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use admin::operator::Operator;
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
+use cluster::progress::Progress;
 use fs_client::connect::ClientOptions;
 use health::doctor::{self, Point, Severity};
 use health::promises::Verdict;
@@ -17,6 +19,8 @@ use crate::{find, tool};
 
 /// How long a request to the cluster may wait.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// How long imported files are compared with their sources.
+const COMPARISON_TIME: Duration = Duration::from_secs(6);
 /// At most this many points of one topic are printed, so that the report fits on the screen.
 const SHOWN_MAX: usize = 5;
 
@@ -28,8 +32,8 @@ const SHOWN_MAX: usize = 5;
   globalfs doctor --forget 3fa2c1d0      give an interrupted command up
 
 A promise is what `data set` or `place set --survive` has asked for. The nodes sample all buckets for the answer, which \
-takes under 10 s. Exit code 5 if a promise is broken, being repaired or cannot be confirmed; 4 if no node answers. Risks \
-that no promise covers do not change the exit code.")]
+takes under 10 s. Exit code 5 if a promise is broken, being repaired or cannot be confirmed, or if imported files cannot \
+be read; 4 if no node answers. Risks that no promise covers do not change the exit code.")]
 pub struct DoctorArgs {
     /// Print one JSON object, with all promises and points
     #[arg(long)]
@@ -59,18 +63,27 @@ pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
             return admin::unfinished::forget(client, what).await.map(|()| Exit::Done);
         }
 
+        let operator = &Operator {
+            cluster: &cluster,
+            client,
+            timeout: COMPARISON_TIME / 3,
+            progress: &Progress::new(|_| {}),
+        };
+        let comparing = admin::source::check_briefly(operator, &options, COMPARISON_TIME);
         // `true`: the nodes first probe and sample the buckets anew.
-        let report = doctor::examine(client, &cluster, true).await?;
+        let report = doctor::examine_beside(client, &cluster, true, comparing).await?;
         if args.json {
             say!("{}", serde_json::json!(report))
         } else {
             show(&report.points)
         }
-        Ok(if report.verdict == Verdict::Kept.name() {
-            Exit::Done
-        } else {
-            Exit::Problems
-        })
+        Ok(
+            if report.verdict == Verdict::Kept.name() && !report.has_unreadable_imports {
+                Exit::Done
+            } else {
+                Exit::Problems
+            },
+        )
     }))
 }
 

@@ -4,19 +4,23 @@
 //! contents are copied into the cluster's own buckets.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use admin::import::{Action, OnChange, Plan, Report};
 use admin::operator::Operator;
 use clap::Args;
+use cluster::config::sources::FileOptions;
 use cluster::error::Result;
 use cluster::process;
 use cluster::progress::Progress;
-use cluster::text::plain;
+use cluster::text::{counted, plain};
 use cluster::units::TimeSpan;
 use datastore::{BucketConfig, Credentials};
 use fs_client::connect::{self, ClientOptions};
 use indicatif::HumanBytes;
 use maintenance::compactor;
+use rustix::fs::Mode;
+use rustix::process::{getegid, geteuid};
 use serde_json::json;
 
 use crate::args::{Globals, OutputArgs};
@@ -25,18 +29,24 @@ use crate::output::say;
 use crate::progress::Consent;
 use crate::target::Target;
 
-// A heading in `--help`.
+// Headings in `--help`.
+const FILES: &str = "New files";
 const ACCESS: &str = "Access to the source, for its first import";
+
+const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs import s3://lake/images /us/images --keys lake.keys
   globalfs import s3://lake/images /us/images --delete      later, for the changes
+  globalfs import s3://lake/images /us/images --follow=30s  or let the nodes do that
+  globalfs import s3://lake/logs /us/logs --no-metadata --no-copies --owner 1000:1000 --mode 640
   globalfs import gs://public-data/maps /eu/maps --anonymous --dry-run
 
 The files read from the source until `globalfs source adopt` has copied it in. A repetition keeps the files that were \
-made or changed in the volume; it names them, and its exit code is then 6. Requires the admin certificate.")]
+made or changed in the volume; it names them, and its exit code is then 6. What was removed or moved there stays away. \
+Requires the admin certificate.")]
 pub struct ImportArgs {
     /// s3://, gs:// or az://BUCKET/FOLDER
     url: String,
@@ -45,6 +55,13 @@ pub struct ImportArgs {
     /// Also delete the imported files whose objects are gone
     #[arg(long)]
     delete: bool,
+    /// Let the nodes repeat the import, with deletions, until `globalfs source unfollow` [default: every minute]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "1m")]
+    follow: Option<Duration>,
+    /// Also import the objects whose files were removed or moved in the volume
+    #[arg(long)]
+    bring_back: bool,
     #[command(flatten)]
     consent: Consent,
     /// Print the changes instead of making them
@@ -64,6 +81,18 @@ pub struct ImportArgs {
     /// How long to wait for nodes
     #[arg(long, value_name = "TIME", default_value = "30s")]
     deadline: TimeSpan,
+    /// Leave them out of data policies without --sync, for as long as they are unchanged
+    #[arg(long, help_heading = FILES)]
+    no_copies: bool,
+    /// Do not ask each object for its mode, owner and time, and whether it is a link; that saves one request each
+    #[arg(long, help_heading = FILES)]
+    no_metadata: bool,
+    /// Their owner and group, as numbers [default: yours; for root, those that the objects have stored]
+    #[arg(long, value_name = "UID:GID", value_parser = parse_owner, help_heading = FILES)]
+    owner: Option<Owner>,
+    /// Their mode, such as 640; directories can be entered by those who may read [default: by the umask and the objects]
+    #[arg(long, value_name = "OCTAL", value_parser = parse_mode, help_heading = FILES)]
+    mode: Option<u16>,
     /// A file such as ~/.aws/credentials, with keys that may list and read
     #[arg(long, value_name = "FILE", group = "credentials", help_heading = ACCESS)]
     keys: Option<PathBuf>,
@@ -91,6 +120,55 @@ pub struct ImportArgs {
     path_style: Option<bool>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Owner {
+    uid: u32,
+    gid: u32,
+}
+
+fn parse_owner(text: &str) -> std::result::Result<Owner, String> {
+    let ids: std::result::Result<Vec<u32>, _> = text.split(':').map(str::parse).collect();
+    match ids.as_deref() {
+        Ok(&[uid, gid]) if uid != u32::MAX && gid != u32::MAX => Ok(Owner { uid, gid }),
+        _ => Err("give two numbers, such as 1000:1000".into()),
+    }
+}
+
+fn parse_mode(text: &str) -> std::result::Result<u16, String> {
+    match u16::from_str_radix(text, 8) {
+        Ok(mode) if mode <= 0o777 => Ok(mode),
+        _ => Err("give an octal number up to 777, such as 640".into()),
+    }
+}
+
+fn parse_interval(text: &str) -> std::result::Result<Duration, String> {
+    let interval = text.parse::<TimeSpan>().map_err(|error| error.to_string())?.0;
+    if !(Duration::from_secs(1)..=FOLLOW_INTERVAL_MAX).contains(&interval) {
+        return Err("give a time between 1s and 365d".into());
+    }
+    Ok(interval)
+}
+
+fn file_options(args: &ImportArgs) -> FileOptions {
+    // The umask can be read only by setting it.
+    let umask = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    rustix::process::umask(umask);
+    let own = Owner {
+        uid: geteuid().as_raw(),
+        gid: getegid().as_raw(),
+    };
+    let owner = args.owner.unwrap_or(own);
+    FileOptions {
+        uid: owner.uid,
+        gid: owner.gid,
+        takes_owners: args.owner.is_none() && geteuid().is_root(),
+        mode: args.mode,
+        umask: umask.bits() as u16,
+        reads_metadata: !args.no_metadata,
+        is_exempt: args.no_copies,
+    }
+}
+
 /// Imports, and prints the totals.
 pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.target)?;
@@ -105,6 +183,7 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
     let json = args.output.json;
     // Steps and progress bars are shown only without `--json`.
     let progress = &args.consent.progress(!json);
+    let file_options = file_options(&args);
     let access = BucketConfig {
         allow_http: args.endpoint.as_ref().is_some_and(|url| url.starts_with("http://")),
         endpoint: args.endpoint,
@@ -122,7 +201,10 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
         name: args.name,
         access,
         replaces_keys: args.replace_keys,
+        options: file_options,
         deletes: args.delete,
+        brings_back: args.bring_back,
+        follow_interval: args.follow,
         is_dry_run: args.dry_run,
         on_change: (args.verbose || args.dry_run).then(|| printer(progress.clone(), json)),
     };
@@ -141,6 +223,15 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
     })?;
 
     print(&report, args.dry_run, json);
+    if let Some(interval) = args.follow
+        && !args.dry_run
+        && !json
+    {
+        say!(
+            "the nodes repeat this every {}, or less often if it takes long: see `globalfs source list`",
+            TimeSpan(interval)
+        );
+    }
     Ok(if report.conflicts + report.failed == 0 {
         Exit::Done
     } else {
@@ -171,6 +262,7 @@ fn print(report: &Report, is_dry_run: bool, json: bool) {
     let others = [
         (report.unchanged, "unchanged"),
         (report.deleted, "deleted"),
+        (report.archived, "archived"),
         (report.conflicts, "kept"),
         (report.failed, "failed"),
     ];
@@ -186,4 +278,10 @@ fn print(report: &Report, is_dry_run: bool, json: bool) {
         HumanBytes(report.bytes),
         String::from_iter(others)
     );
+    if report.left_away > 0 {
+        say!(
+            "left out {} whose files were removed or moved here; --bring-back imports them again",
+            counted(report.left_away, "object")
+        );
+    }
 }

@@ -64,6 +64,14 @@ def describe(s3, bucket):
     return found
 
 
+def describe_export(s3, bucket):
+    """For objects that were files, and so must have a mode and an owner too."""
+    described = describe(s3, bucket)
+    for _, metadata, _ in described.values():
+        assert [metadata.pop(name) for name in ["mode", "uid", "gid"]] == ["0100644", "0", "0"]
+    return described
+
+
 def change(s3, bucket, dice):
     step, key = dice.choice(["put", "put", "put", "delete", "marker"]), dice.choice(FOLDERS) + dice.choice(NAMES)
     print(step, bucket, key)
@@ -100,8 +108,9 @@ def test_copy_ends_as_rclone_does(far):
             far.empty(reference)
             far.rclone(source, reference)
             wanted = describe(far.s3, source)
-            for bucket in direct, back, reference:
+            for bucket in direct, reference:
                 assert describe(far.s3, bucket) == wanted, f"{bucket} of {buckets}, seed {seed}"
+            assert describe_export(far.s3, back) == wanted, f"{back} of {buckets}, seed {seed}"
             folders = {key[: at + 1] for key in keys_in(far.s3, source) for at, one in enumerate(key) if one == "/"}
             assert {key for bucket in (direct, back) for key in keys_in(far.s3, bucket)} <= wanted.keys() | folders
         assert far.copy(*ways[1])["copied"] == 0, f"once more, seed {seed}"
@@ -127,7 +136,7 @@ def test_gateway_serves_what_was_imported_and_files_are_exported_with_a_type(far
     (files() / "look").write_text("written anew")
     files()
     far.copy(f"globalfs:/eu/s3/{bucket}", f"s3://{target}")
-    assert describe(far.s3, target) == describe(s3, bucket)
+    assert describe_export(far.s3, target) == describe(s3, bucket)
 
 
 @pytest.mark.parametrize("odd", ["/top", "d//x", "d/Icon\t", "d/../x"])

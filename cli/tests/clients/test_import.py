@@ -30,6 +30,8 @@ from machines import (
     running,
 )
 
+MOVED = "/eu/lake/moved/file"
+
 
 class Lake:
     """A bucket with a server of its own, which is a source of its own name."""
@@ -89,7 +91,8 @@ class Lake:
         return self.cluster.mounted(f"{self.target}/{path}")
 
     def gets(self):
-        return [one for one in self.front.requests if one.method == "GET" and one.key]
+        """Without the single byte by which an import tries its keys."""
+        return [one for one in self.front.requests if is_read(one)]
 
     def await_copy(self, path, region):
         """`data status --wait` would fail for the objects that other tests have deleted."""
@@ -102,6 +105,10 @@ class Lake:
 
     def vanish(self):
         self.objects.objects.clear()
+
+
+def is_read(request):
+    return request.method == "GET" and request.key and request.headers.get("range") != "bytes=0-0"
 
 
 def contents(top):
@@ -226,7 +233,7 @@ def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake
     assert lake.files("new version").stat().st_mode & 0o777 == 0o600
 
 
-def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_that(cluster, lake):
+def test_file_with_a_policy_of_its_own_is_not_deleted_and_passes_it_on(cluster, lake):
     files = lake.put({"file": os.urandom(5000)})
     lake.run_import()
     cluster.command("data", "set", f"{lake.target}/file", "--regions", "us")
@@ -234,13 +241,13 @@ def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_t
 
     lake.delete("file")
     assert counts(lake.run_import("--delete", "--yes", code=6)) == {"conflicts": 1}
-    changed = lake.put({"file": os.urandom(5000)})
-    assert counts(lake.run_import(code=6)) == {"conflicts": 1}
     assert contents(lake.files()) == files
 
-    cluster.command("data", "set", lake.target, "--tree", "--regions", "us")
-    assert counts(lake.run_import("--yes")) == {"replaced": 1}
-    assert contents(lake.files()) == changed
+    changed = lake.put({"file": os.urandom(5000)})
+    assert counts(lake.run_import()) == {"replaced": 1}
+    lake.await_copy("file", "us")
+    lake.vanish()
+    eventually("the new version", lambda: contents(lake.files()) == changed)
 
 
 def test_emptied_directory_stays_if_anything_was_set_on_it(cluster, lake):
@@ -372,8 +379,8 @@ def test_changed_or_missing_object_gives_an_error_and_is_reported(cluster, lake)
 
 
 def test_objects_that_cannot_be_files_are_named_and_the_rest_is_imported(lake):
-    odd = ["a//b", "a/../b", "n" * 256, "/".join(["long" * 50] * 3), "file/below"]
-    lake.put({"file": b"file", "good": b"good"} | dict.fromkeys(odd, b"odd"))
+    odd = ["a//b", "a/../b", "n" * 256, "/".join(["long" * 50] * 3), "folder"]
+    lake.put({"folder/below": b"file", "good": b"good"} | dict.fromkeys(odd, b"odd"))
     report = lake.run_import(code=6)
     assert report["created"] == 2 and report["failed"] + report["conflicts"] == len(odd), report
     assert lake.files("good").read_bytes() == b"good"
@@ -405,7 +412,7 @@ def test_tree_with_sync_is_kept_only_once_its_slices_are_in_buckets(cluster, lak
     files = lake.put({"file": os.urandom(5000)})
     lake.files().mkdir()
     cluster.command("data", "set", lake.target, "--tree", "--regions", "eu,us", "--sync", "1")
-    lake.front.fault = lambda one: one.method == "GET" and one.key and error(503, "SlowDown")
+    lake.front.fault = lambda one: is_read(one) and error(503, "SlowDown")
     assert "will copy 4.9KiB" in cluster.command(*lake.arguments()).stderr
     assert verdict() != "kept"
 
@@ -581,15 +588,17 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
 
 
 def move_file_with_one_copy(lake, region):
-    """Leaves /us/file with its only bytes in the region's bucket, which no policy of its new group names."""
+    """Leaves MOVED in the group `us` with its only bytes in the region's bucket. A rename would copy them."""
     cluster = lake.cluster
     cluster.switch_history_off()
     cluster.command("data", "set", "/eu", "--regions", region)
-    content = lake.put({"file": os.urandom(5000), "unmoved": b"unmoved"})["file"]
+    lake.target = "/eu/lake"
+    content = lake.put({"moved/file": os.urandom(5000), "unmoved": b"unmoved"})["moved/file"]
     lake.run_import()
-    eventually("the copy", lambda: cluster.json("info", f"{lake.target}/file")["pieces"][0]["stored_in"] == [region])
-    lake.delete("file")
-    lake.files("file").rename(cluster.mount / "us/file")
+    eventually("the copy", lambda: cluster.json("info", MOVED)["pieces"][0]["stored_in"] == [region])
+    lake.delete("moved/file")
+    cluster.command("place", "set", "/eu/lake/moved", "--group", "us")
+    assert cluster.json("info", MOVED)["group"] == "us"
     return content
 
 
@@ -604,21 +613,21 @@ def test_slice_that_was_copied_before_a_move_follows_its_region_to_a_new_bucket(
         cluster.command("region", "set", region, "--bucket", tmp_path / "new")
         shutil.rmtree(tmp_path / "buckets" / region / "blobs")
         with cluster.mounting("cache_size=0", region="us") as mount:
-            assert (mount / "us/file").read_bytes() == content
+            assert (mount / MOVED[1:]).read_bytes() == content
 
 
 @pytest.mark.long
 def test_bucket_that_is_away_is_not_given_up_with_the_last_copy_of_a_moved_file(own_lake, tmp_path):
     cluster = own_lake.cluster
     move_file_with_one_copy(own_lake, "ap")
-    assert cluster.json("info", "/us/file")["pieces"][0]["stored_in"] == ["ap"]
+    assert cluster.json("info", MOVED)["pieces"][0]["stored_in"] == ["ap"]
     own_lake.front.fault = lambda _: error(404, "NoSuchBucket")
     (tmp_path / "new").mkdir()
 
     # The bucket is a mount point, so it is hidden under an empty one.
     subprocess.run(["mount", "-t", "tmpfs", "empty", tmp_path / "buckets/ap"], check=True)
     try:
-        assert "/us/file" in cluster.command("region", "set", "ap", "--bucket", tmp_path / "new", code=9).stdout
+        assert MOVED in cluster.command("region", "set", "ap", "--bucket", tmp_path / "new", code=9).stdout
     finally:
         subprocess.run(["umount", "--lazy", tmp_path / "buckets/ap"], check=True)
         own_lake.front.fault = lambda _: None
@@ -670,7 +679,7 @@ def test_file_that_moves_to_a_group_which_was_read_already_keeps_its_source_from
     cluster.switch_history_off()
     # The groups are read in the order us, eu, ap. These files make the second take long enough to be seen.
     own_lake.put({f"{number // 500}/{number}": b"x" for number in range(12_000)})
-    own_lake.run_import()
+    own_lake.run_import("--no-metadata")
     lake = Lake(cluster, servers.enter_context(Front(Google())))
     lake.target = "/ap/imported"
     lake.put({"file": os.urandom(5000)})
@@ -736,7 +745,7 @@ def test_failover_names_a_moved_file_whose_only_copy_was_in_the_lost_bucket(tmp_
 
         cluster.nodes["eu-1"][1].kill()
         shutil.rmtree(tmp_path / "buckets/eu")
-        assert "/us/file" in eventually("the failover", lambda: fail_over(cluster))["risk"]["files"]
+        assert MOVED in eventually("the failover", lambda: fail_over(cluster))["risk"]["files"]
 
 
 @pytest.mark.long
@@ -752,7 +761,7 @@ def test_repeated_change_of_bucket_fetches_a_moved_slice_from_the_old_one(tmp_pa
         (tmp_path / "away").rename(tmp_path / "buckets/eu")
         cluster.command(*command)
         with cluster.mounting("cache_size=0", region="us") as mount:
-            assert (mount / "us/file").read_bytes() == content
+            assert (mount / MOVED[1:]).read_bytes() == content
 
 
 @pytest.mark.long

@@ -126,3 +126,17 @@ def test_new_keys_keep_their_endpoint_and_cannot_lead_to_a_copy(cluster, store):
     # Should the endpoint get lost, the request still stays on this machine.
     cluster.operator.run(*change, stdin=store.keys("newer").read_text(), variables={"HTTPS_PROXY": alias})
     assert alias in (server.folder / "keys/us.0").read_text()
+
+
+def test_region_cannot_have_its_bucket_in_an_imported_folder(cluster, store):
+    cluster.set_up("us", *store.bucket("us"))
+    _, table, _, keys = store.bucket("lake")
+    lake = tomllib.loads(f"bucket = {table}")["bucket"]
+    access = ["--keys", keys, "--endpoint", lake["endpoint"]]
+    (cluster.operator.folder / "file").write_text("text")
+    cluster.operator.run("copy", "file", f"{lake['url']}/set/file", *access)
+    cluster.operator.run("import", f"{lake['url']}/set", "/set", "--name", "lake", *access)
+
+    inside = ["--bucket", table.replace(lake["url"], f"{lake['url']}/set/blobs"), "--keys", keys]
+    assert "source lake" in refusal(cluster, 2, "join", *cluster.place(), "--region", "eu", *inside, token=cluster.token())
+    assert "source lake" in cluster.operator.run("region set", "us", *inside, codes=(2,)).stderr

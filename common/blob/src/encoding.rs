@@ -12,12 +12,14 @@ use std::sync::Arc;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{BlobKind, BlobRef};
+use crate::{BlobKind, BlobRef, Slice};
 
 /// In the place of the length: the next number has 64 bits, and may name a kind.
 const ESCAPE: u32 = u32::MAX;
 /// The number of the kind [`BlobKind::Slice`].
 const SLICE: u64 = 1 << 32;
+/// In the place of `SLICE`, for a slice that [is exempt](Slice::is_exempt) from data policies.
+const EXEMPT_SLICE: u64 = SLICE + 1;
 /// The number of fields in the longest form.
 const FIELDS_MAX: usize = 6;
 
@@ -31,7 +33,10 @@ impl Serialize for BlobRef {
         } = self;
         match kind {
             BlobKind::Plain | BlobKind::Encrypted => (id, len_bytes, crc32c).serialize(serializer),
-            BlobKind::Slice(slice) => (id, ESCAPE, SLICE, len_bytes, crc32c, &**slice).serialize(serializer),
+            BlobKind::Slice(slice) => {
+                let marker = if slice.is_exempt { EXEMPT_SLICE } else { SLICE };
+                (id, ESCAPE, marker, len_bytes, crc32c, &**slice).serialize(serializer)
+            }
         }
     }
 }
@@ -59,11 +64,14 @@ impl<'de> Visitor<'de> for Fields {
         }
 
         match next(&mut fields)? {
-            SLICE => Ok(BlobRef {
+            marker @ (SLICE | EXEMPT_SLICE) => Ok(BlobRef {
                 id,
                 len_bytes: next(&mut fields)?,
                 crc32c: next(&mut fields)?,
-                kind: BlobKind::Slice(Arc::new(next(&mut fields)?)),
+                kind: BlobKind::Slice(Arc::new(Slice {
+                    is_exempt: marker == EXEMPT_SLICE,
+                    ..next(&mut fields)?
+                })),
             }),
             // The length merely equals `ESCAPE`, and this number is an ordinary checksum. Postcard encodes integers
             // with variable length, so a `u32` can be read as a `u64`.
@@ -89,7 +97,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{BlobId, Slice, SourceObject};
+    use crate::{BlobId, SourceObject, Tag};
 
     type Released = (BlobId, u32, u32);
 
@@ -114,12 +122,19 @@ mod tests {
         let object = SourceObject {
             source: "lake".into(),
             key: "a/b".into(),
-            etag: "e".into(),
+            tag: Tag::new("e", None).unwrap(),
             size: 9,
         };
-        let blob = BlobRef::of_slice(ID, Slice { object, offset: 0 });
-        let encoded = postcard::to_allocvec(&blob).unwrap();
-        assert_eq!(postcard::take_from_bytes::<BlobRef>(&encoded).unwrap(), (blob, &[][..]));
-        postcard::from_bytes::<Released>(&encoded).unwrap_err();
+        for is_exempt in [false, true] {
+            let slice = Slice {
+                object: object.clone(),
+                offset: 0,
+                is_exempt,
+            };
+            let blob = BlobRef::of_slice(ID, slice);
+            let encoded = postcard::to_allocvec(&blob).unwrap();
+            assert_eq!(postcard::take_from_bytes::<BlobRef>(&encoded).unwrap(), (blob, &[][..]));
+            postcard::from_bytes::<Released>(&encoded).unwrap_err();
+        }
     }
 }

@@ -8,8 +8,10 @@ mod encoding;
 mod id;
 mod label;
 mod slice;
+mod tag;
 
 pub use descriptor::{BlobKind, BlobRef, CONTENT_BYTES_MAX, FRAME_BYTES};
 pub use id::{BlobId, InvalidBlobName};
 pub use label::Label;
 pub use slice::{Slice, SourceObject, TRAILER_BYTES, trailer};
+pub use tag::Tag;

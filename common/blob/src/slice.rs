@@ -7,6 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Tag;
+
 /// The length of a slice's trailer.
 pub const TRAILER_BYTES: u32 = 4;
 
@@ -20,6 +22,9 @@ pub struct Slice {
     pub object: SourceObject,
     /// The offset of the content in that object, in bytes.
     pub offset: u64,
+    /// Data policies leave it alone while its file is an unchanged import. The descriptor's marker encodes this.
+    #[serde(skip)]
+    pub is_exempt: bool,
 }
 
 /// One version of an object in a source.
@@ -29,8 +34,8 @@ pub struct SourceObject {
     pub source: String,
     /// The object's key, from the top of its bucket.
     pub key: String,
-    /// Its strong ETag, without quotes.
-    pub etag: String,
+    /// Its version.
+    pub tag: Tag,
     /// Its length in bytes.
     pub size: u64,
 }
@@ -40,15 +45,13 @@ impl SourceObject {
     pub const SOURCE_BYTES_MAX: usize = 63;
     /// The longest key, in bytes. Each extent repeats it, and 1,024 extents must fit into one update.
     pub const KEY_BYTES_MAX: usize = 512;
-    /// The longest ETag, in bytes.
-    pub const ETAG_BYTES_MAX: usize = 80;
 
     /// True if no name is empty or too long.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         (1..=Self::SOURCE_BYTES_MAX).contains(&self.source.len())
             && (1..=Self::KEY_BYTES_MAX).contains(&self.key.len())
-            && (1..=Self::ETAG_BYTES_MAX).contains(&self.etag.len())
+            && (1..=Tag::BYTES_MAX).contains(&self.tag.len_bytes())
     }
 }
 

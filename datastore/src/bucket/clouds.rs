@@ -258,7 +258,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         region: region.clone(),
         region_hint,
     };
-    let connector = Connector::new(protocol, cloud.contents != Contents::Blobs);
+    let connector = Connector::new(protocol, cloud.contents);
     builder = builder
         .with_bucket_name(&cloud.name)
         .with_region(&region)
@@ -332,7 +332,7 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_skip_signature(config.anonymous)
         // Google's bulk delete is part of its JSON API. An endpoint may serve only the XML API, which all else uses.
         .with_disable_bulk_delete(true)
-        .with_http_connector(Connector::new(Protocol::Google, cloud.contents != Contents::Blobs));
+        .with_http_connector(Connector::new(Protocol::Google, cloud.contents));
     cloud.built(builder.build()).map(Clients::only)
 }
 
@@ -369,8 +369,17 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .any(|key| builder.get_config_value(key).is_some_and(|value| value != "false"));
     let how = "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY";
     cloud.require_keys(config.endpoint.as_deref(), &OF_MICROSOFT, has_keys, how)?;
-    if let Some(endpoint) = &config.endpoint {
-        builder = builder.with_endpoint(endpoint.clone());
+    let has_account = builder.get_config_value(&AzureKey::AccountName).is_some();
+    match &config.endpoint {
+        Some(endpoint) if has_account || has_keys => builder = builder.with_endpoint(endpoint.clone()),
+        // The library wants an account, but uses it only to sign with a key, and for the endpoint.
+        Some(endpoint) => builder = builder.with_endpoint(endpoint.clone()).with_account("unnamed"),
+        None if has_account || has_keys => {}
+        None => {
+            return Err(cloud.refused(
+                "the storage account is unknown: give the endpoint, as in --endpoint https://ACCOUNT.blob.core.windows.net",
+            ));
+        }
     }
     let credentials = LateCredentials::new();
     builder = builder
@@ -383,7 +392,7 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
             Protocol::Azure {
                 credentials: credentials.clone(),
             },
-            cloud.contents != Contents::Blobs,
+            cloud.contents,
         ));
     let store = cloud.built(builder.build())?;
     credentials.set(store.credentials());

@@ -106,6 +106,57 @@ impl BucketConfig {
         is_left_to_files || self.server() == other.server() || self.is_server_in_doubt(other)
     }
 
+    /// True if the two surely have one server, however they spell it.
+    #[must_use]
+    pub fn is_at_server_of(&self, other: &BucketConfig) -> bool {
+        !self.is_server_in_doubt(other) && self.canonical_server() == other.canonical_server()
+    }
+
+    /// As [`BucketConfig::is_at_server_of`], but a doubt counts as a yes.
+    #[must_use]
+    pub fn may_be_at_server_of(&self, other: &BucketConfig) -> bool {
+        self.is_at_server_of(other)
+            || self.lacks_account()
+            || other.lacks_account()
+            || self.may_share_server(other)
+            || self.may_be_other_address_of(other)
+    }
+
+    fn lacks_account(&self) -> bool {
+        self.url.starts_with("az://") && self.canonical_server().is_none()
+    }
+
+    /// As [`BucketConfig::server`], but all endpoints of a cloud itself are one, and Azure's account may come from the
+    /// environment.
+    fn canonical_server(&self) -> Option<String> {
+        let Some(server) = self.server() else {
+            if self.url.starts_with("az://") {
+                return std::env::var("AZURE_STORAGE_ACCOUNT_NAME").ok();
+            }
+            return None;
+        };
+
+        let address = server.split_once("://").map_or(&*server, |(_, address)| address);
+        let host = address.split(['/', ':']).next().unwrap_or_default();
+        if host.ends_with(".amazonaws.com") || host.ends_with(".googleapis.com") {
+            return None;
+        }
+        if host.ends_with(".core.windows.net") {
+            return host.split('.').next().map(str::to_owned);
+        }
+        Some(server.trim_end_matches('/').to_owned())
+    }
+
+    /// Whether both name a server of their own, by hosts that may be two names of one machine, and by the same port.
+    fn may_be_other_address_of(&self, other: &BucketConfig) -> bool {
+        self.port().is_some() && self.port() == other.port()
+    }
+
+    /// `None` for the cloud's own server.
+    fn port(&self) -> Option<u16> {
+        url::Url::parse(&self.server()?).ok()?.port_or_known_default()
+    }
+
     /// The endpoint from the configuration, or else from the credentials file. `None` stands for the cloud's own.
     pub(super) fn endpoint_in_use(&self) -> Option<String> {
         self.endpoint.clone().or_else(|| {

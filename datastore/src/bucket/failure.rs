@@ -30,6 +30,17 @@ const DENIED_CODES: [&str; 6] = [
     "TokenRefreshRequired",
 ];
 
+/// Error codes for credentials that the store does not accept for any object.
+const CREDENTIAL_CODES: [&str; 7] = [
+    "AuthenticationFailed",
+    "AuthenticationRequired",
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "SignatureDoesNotMatch",
+    "TokenRefreshRequired",
+];
+
 /// Error codes for a full store, besides status 507.
 const FULL_CODES: [&str; 2] = ["XMinioStorageFull", "InsufficientStorage"];
 /// Error codes for an exceeded quota.
@@ -159,6 +170,23 @@ impl Failure {
         }
     }
 
+    /// Classifies the failed read of an imported object. Its owner may have denied this one object, or stored it so
+    /// that it cannot be served. That is final, and says nothing about the others. Only refused credentials are tried
+    /// again, if they have `worked_before`.
+    pub(crate) fn of_imported(self, worked_before: bool) -> Failure {
+        if CREDENTIAL_CODES.iter().any(|code| self.reason.contains(code)) {
+            return self.after(worked_before);
+        }
+        let is_odd_object = self.unsupported || self.reason.contains("Header missing");
+        if self.kind == FailureKind::Transient && is_odd_object {
+            return Failure {
+                kind: FailureKind::Misconfigured,
+                ..self
+            };
+        }
+        self
+    }
+
     /// Advice for the operator.
     pub(crate) fn advice(&self, url: &str) -> String {
         let folder = !url.contains("://") || url.starts_with("file:");
@@ -207,11 +235,22 @@ impl Failure {
 
 impl From<object_store::Error> for Failure {
     fn from(error: object_store::Error) -> Failure {
+        let failure = Failure::of_text(&error);
+        Failure {
+            cause: Some(Arc::new(error)),
+            ..failure
+        }
+    }
+}
+
+impl Failure {
+    /// Classifies an error, without keeping it as the cause.
+    pub(super) fn of_text(error: &object_store::Error) -> Failure {
         use object_store::Error as E;
         let text = error.to_string();
         let code = code(&text).unwrap_or_default();
         let status = status(&text);
-        let kind = match &error {
+        let kind = match error {
             _ if MISCONFIGURED_CODES.contains(&code) || ARCHIVED_CODES.contains(&code) => FailureKind::Misconfigured,
             // A redirect to nowhere: the bucket is in another region.
             _ if text.contains("redirect without LOCATION") => FailureKind::Misconfigured,
@@ -221,9 +260,9 @@ impl From<object_store::Error> for Failure {
             E::PermissionDenied { .. } | E::Unauthenticated { .. } => FailureKind::Denied,
             _ if DENIED_CODES.contains(&code) => FailureKind::Denied,
             _ if FULL_CODES.contains(&code) || status == 507 => FailureKind::Full,
-            _ => system_failure(&error),
+            _ => system_failure(error),
         };
-        let mut reason = explain_with_cause(&error);
+        let mut reason = explain_with_cause(error);
         if ARCHIVED_CODES.contains(&code) {
             reason.push_str(ARCHIVED);
         }
@@ -232,7 +271,6 @@ impl From<object_store::Error> for Failure {
             // A server that does not understand a request rejects it or sends an unrelated response.
             unsupported: kind != FailureKind::Denied
                 && ([400, 405, 501].contains(&status) || text.contains("invalid DeleteObjects response")),
-            cause: Some(Arc::new(error)),
             ..Failure::new(kind, reason)
         }
     }

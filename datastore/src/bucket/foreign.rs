@@ -7,20 +7,30 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use blob::Tag;
 use bytes::Bytes;
 use futures::future::join_all;
+use http::header::{IF_MATCH, IF_NONE_MATCH};
+use http::{HeaderMap, HeaderValue};
 use object_store::path::Path;
-use object_store::{Attributes, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut};
+use object_store::{
+    Attributes, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions,
+    PutPayloadMut, UpdateVersion,
+};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use super::amendment::COMPLETION_CONDITION;
 use super::description::Description;
 use super::failure::{BAD_CERTIFICATE, certificate_advice, explain_with_cause};
+use super::source_listing::ListedSourceObject;
+use super::source_pages::{Dialect, strong_tag};
+use super::throttle::THROTTLED;
 use super::{connect, odd_keys};
 use crate::BucketConfig;
 
 /// Concurrent requests to one bucket.
-const REQUESTS_MAX: usize = 64;
+pub(super) const REQUESTS_MAX: usize = 64;
 /// The size of a part of a multipart upload, unless an object would then have more than `PARTS_MAX`.
 const PART_BYTES: u64 = 8 << 20;
 const PARTS_MAX: u64 = 10_000;
@@ -31,7 +41,7 @@ const PARTS_AT_ONCE: usize = 4;
 pub struct ForeignBucket {
     pub(super) store: Arc<dyn ObjectStore>,
     requests: Arc<Semaphore>,
-    pub(super) is_azure: bool,
+    pub(super) dialect: Dialect,
     metadata_bytes_max: usize,
 }
 
@@ -74,21 +84,21 @@ impl From<ObjectMeta> for ForeignObject {
 impl ForeignBucket {
     /// Sends no request.
     pub fn open(config: &BucketConfig) -> crate::Result<ForeignBucket> {
-        let (requests, is_azure) = (Arc::new(Semaphore::new(REQUESTS_MAX)), config.url.starts_with("az:"));
-        let metadata_bytes_max = if config.url.starts_with("s3:") {
-            2 << 10
-        } else {
-            8 << 10
-        };
+        let dialect = Dialect::of_url(&config.url);
+        let metadata_bytes_max = if dialect == Dialect::S3 { 2 << 10 } else { 8 << 10 };
         Ok(ForeignBucket {
             store: connect::foreign(config)?,
-            requests,
-            is_azure,
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            dialect,
             metadata_bytes_max,
         })
     }
 
-    async fn send<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    fn is_azure(&self) -> bool {
+        self.dialect == Dialect::Azure
+    }
+
+    pub(super) async fn send<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let _turn = self.requests.acquire().await;
         request.await.map_err(to_io)
     }
@@ -104,7 +114,7 @@ impl ForeignBucket {
         // An empty blob on Azure may be the marker of a folder, and is then listed as a prefix.
         let mut prefixes = BTreeSet::from_iter(listed.common_prefixes.iter().map(name_of));
         let is_marker = async |object: &ObjectMeta| {
-            let is_suspect = self.is_azure && object.size == 0;
+            let is_suspect = self.is_azure() && object.size == 0;
             is_suspect
                 && (prefixes.contains(&name_of(&object.location))
                     || self.is_azure_marker(object.location.as_ref()).await)
@@ -125,7 +135,7 @@ impl ForeignBucket {
 
     /// Whether the blob marks a folder: Azure's tools use an empty blob without a slash at its end. A blob that cannot
     /// be read counts as a file, and fails as one.
-    pub(super) async fn is_azure_marker(&self, key: &str) -> bool {
+    async fn is_azure_marker(&self, key: &str) -> bool {
         self.describe(key)
             .await
             .is_ok_and(|found| found.metadata.get("hdi_isfolder").is_some_and(|value| value == "true"))
@@ -145,6 +155,22 @@ impl ForeignBucket {
         match self.send(self.store.head(&path(key)?)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => Ok(Some(found?.into())),
+        }
+    }
+
+    /// The present version of an object, as an import would see it; `None` if there is none.
+    pub async fn present(&self, key: &str) -> io::Result<Option<ListedSourceObject>> {
+        let options = GetOptions {
+            head: true,
+            ..GetOptions::default()
+        };
+        let location = match key.strip_suffix('/') {
+            Some(folder) => path(&odd_keys::marker_of(folder))?,
+            None => path(key)?,
+        };
+        match self.send(self.store.get_opts(&location, options)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            head => Ok(Some(ListedSourceObject::of_head(self.dialect, key, &head?))),
         }
     }
 
@@ -187,11 +213,11 @@ impl ForeignBucket {
 
     /// Deletes the object that marks an otherwise empty folder, if there is one.
     pub async fn delete_marker(&self, folder: &str) -> io::Result<()> {
-        if self.is_azure && self.is_azure_marker(folder).await {
+        if self.is_azure() && self.is_azure_marker(folder).await {
             return self.delete(folder).await;
         }
         // A bucket with versions would keep a record of each needless deletion.
-        if self.is_azure || !self.has_prefix(folder).await? {
+        if self.is_azure() || !self.has_prefix(folder).await? {
             Ok(())
         } else {
             self.delete(&odd_keys::marker_of(folder)).await
@@ -218,13 +244,24 @@ impl ForeignBucket {
         Ok(ForeignUpload {
             bucket: self.clone(),
             key: path(key)?,
-            attributes: description.attributes(self.is_azure),
+            attributes: description.attributes(self.is_azure()),
             part_bytes: PART_BYTES.max(size.div_ceil(PARTS_MAX)) as usize,
             buffer: PutPayloadMut::new(),
             multipart: None,
             parts: JoinSet::new(),
         })
     }
+}
+
+/// What must hold for an upload to take its key.
+#[derive(Clone, Debug)]
+pub enum PutCondition {
+    /// Nothing.
+    Always,
+    /// No object has the key.
+    Absent,
+    /// The object still has the bytes that this tag stands for.
+    Unchanged(Tag),
 }
 
 /// An object that appears when it is finished.
@@ -240,6 +277,11 @@ pub struct ForeignUpload {
 }
 
 impl ForeignUpload {
+    /// Holds all bytes back, and sends them in one request. On Google only that can have a condition.
+    pub fn forbid_parts(&mut self) {
+        self.part_bytes = usize::MAX;
+    }
+
     /// Appends bytes, and waits while several parts are under way.
     pub async fn write(&mut self, mut bytes: Bytes) -> io::Result<()> {
         while self.buffer.content_length() + bytes.len() > self.part_bytes {
@@ -274,22 +316,59 @@ impl ForeignUpload {
         Ok(())
     }
 
-    /// Makes the object appear.
-    pub async fn finish(&mut self) -> io::Result<()> {
+    /// Makes the object appear, and returns its tag if the store tells one. Fails with
+    /// [`io::ErrorKind::AlreadyExists`] unless the condition holds.
+    pub async fn finish(&mut self, condition: &PutCondition) -> io::Result<Option<Tag>> {
         if self.multipart.is_some() {
             self.send_part(0).await?;
         }
-        let (whole, options) = (
-            std::mem::take(&mut self.buffer).freeze(),
-            self.attributes.clone().into(),
-        );
-        match &mut self.multipart {
-            Some(multipart) => self.bucket.send(multipart.complete()).await.map(drop),
-            None => self
-                .bucket
-                .send(self.bucket.store.put_opts(&self.key, whole, options))
-                .await
-                .map(drop),
+        let mode = self.mode_for(condition).await?;
+        let put = match &mut self.multipart {
+            Some(multipart) => match condition_header(self.bucket.dialect, &mode) {
+                Some(header) => {
+                    self.bucket
+                        .send(COMPLETION_CONDITION.scope(header, multipart.complete()))
+                        .await
+                }
+                None => self.bucket.send(multipart.complete()).await,
+            },
+            None => {
+                let whole = std::mem::take(&mut self.buffer).freeze();
+                let options = PutOptions {
+                    mode,
+                    ..self.attributes.clone().into()
+                };
+                self.bucket
+                    .send(self.bucket.store.put_opts(&self.key, whole, options))
+                    .await
+            }
+        };
+        match put {
+            Ok(put) => Ok(strong_tag(put.e_tag.as_deref().unwrap_or_default(), None)),
+            Err(error)
+                if [io::ErrorKind::AlreadyExists, io::ErrorKind::StaleNetworkFileHandle].contains(&error.kind()) =>
+            {
+                Err(condition_failure())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Tests a condition, because some servers ignore them, and returns it in the form that the others check.
+    /// The borrow is exclusive because an upload is not `Sync`.
+    async fn mode_for(&mut self, condition: &PutCondition) -> io::Result<PutMode> {
+        if matches!(condition, PutCondition::Always) {
+            return Ok(PutMode::Overwrite);
+        }
+        match (condition, self.bucket.present(self.key.as_ref()).await?) {
+            (PutCondition::Absent, None) => Ok(PutMode::Create),
+            (PutCondition::Unchanged(tag), Some(present)) if present.has_tag(tag) => {
+                Ok(PutMode::Update(UpdateVersion {
+                    e_tag: present.tag.map(|tag| format!("\"{}\"", tag.etag())),
+                    version: present.version,
+                }))
+            }
+            _ => Err(condition_failure()),
         }
     }
 
@@ -300,6 +379,26 @@ impl ForeignUpload {
             return Ok(());
         };
         self.bucket.send(multipart.abort()).await
+    }
+}
+
+fn condition_failure() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::AlreadyExists,
+        "somebody else has just written or deleted the object",
+    )
+}
+
+/// The header that completes a multipart upload under a condition. Google has none.
+fn condition_header(dialect: Dialect, mode: &PutMode) -> Option<HeaderMap> {
+    match mode {
+        _ if dialect == Dialect::Google => None,
+        PutMode::Overwrite => None,
+        PutMode::Create => Some(HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))])),
+        PutMode::Update(version) => Some(HeaderMap::from_iter([(
+            IF_MATCH,
+            version.e_tag.as_deref()?.parse().ok()?,
+        )])),
     }
 }
 
@@ -326,6 +425,7 @@ pub(super) fn to_io(error: object_store::Error) -> io::Error {
     use object_store::Error;
     let kind = match &error {
         Error::NotFound { .. } => io::ErrorKind::NotFound,
+        Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
         Error::Precondition { .. } => io::ErrorKind::StaleNetworkFileHandle,
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => io::ErrorKind::PermissionDenied,
         Error::InvalidPath { source } => {
@@ -339,6 +439,9 @@ pub(super) fn to_io(error: object_store::Error) -> io::Error {
     };
 
     let reason = explain_with_cause(&error);
+    if reason.contains(THROTTLED) {
+        return io::Error::new(io::ErrorKind::ResourceBusy, format!("{THROTTLED}: try again later"));
+    }
     if reason.contains(BAD_CERTIFICATE) {
         return io::Error::new(kind, format!("{reason}; {}", certificate_advice(&reason)));
     }

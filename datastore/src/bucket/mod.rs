@@ -6,6 +6,7 @@
 //! deleted, because other processes cannot find blobs in a wrong bucket, and a cluster deletes blobs that it does not
 //! know.
 
+pub(crate) mod amendment;
 pub(crate) mod backend;
 pub(crate) mod breaker;
 pub(crate) mod buffers;
@@ -27,6 +28,7 @@ pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
 mod named;
+pub(crate) mod object_checksum;
 mod objects;
 mod odd_keys;
 #[cfg(test)]
@@ -35,7 +37,9 @@ mod send_queues;
 pub(crate) mod simulated;
 pub(crate) mod source;
 pub(crate) mod source_listing;
+mod source_pages;
 pub(crate) mod stamp;
+mod throttle;
 mod transport;
 
 use std::fmt;

@@ -217,6 +217,11 @@ impl Bucket {
         self.receive(found, len_bytes, stall_timeout).await
     }
 
+    /// A short range of an object, not verified.
+    pub(crate) async fn read_range(&self, path: &Path, range: Range<u64>) -> Result<Bytes, Failure> {
+        Ok(self.store.get_range(path, range).await?)
+    }
+
     /// False for a server that has ignored a range.
     pub(crate) fn serves_blocks(&self) -> bool {
         !self.capabilities.ignores_ranges.load(Ordering::Relaxed)

@@ -95,14 +95,14 @@ pub(super) fn revealed(name: &str) -> String {
         .unwrap_or_else(|| name.to_owned())
 }
 
-/// What stands for a folder's marker in a deletion.
+/// What stands for a folder's marker in a deletion or a `HEAD`.
 pub(super) fn marker_of(folder: &str) -> String {
     format!("{folder}/{MARK}")
 }
 
-/// Gives the deletion of a marker its true address. True if the request is one.
+/// Gives the deletion or the `HEAD` of a marker its true address. True if the request is one.
 pub(super) fn address_marker(request: &mut HttpRequest) -> bool {
-    if request.method() != Method::DELETE {
+    if ![Method::DELETE, Method::HEAD].contains(request.method()) {
         return false;
     }
     let url = request.uri().to_string();

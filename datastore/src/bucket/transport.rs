@@ -1,5 +1,6 @@
 //! The HTTP client below `object_store`. It does what that library has no option for: it adds checksums to uploads,
 //! signs changed requests again, handles keys that the library cannot represent, and notes the region that S3 reports.
+//! For foreign buckets it also applies [amendments](super::amendment), and [slows down](super::throttle).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -22,6 +23,9 @@ use object_store::client::{
 use object_store::{ClientOptions, CredentialProvider};
 use parking_lot::Mutex;
 
+use super::amendment::{self, ResponseHeaders};
+use super::clouds::Contents;
+use super::throttle::Throttle;
 use super::{description, http_client, odd_keys};
 use crate::workers;
 
@@ -93,18 +97,17 @@ pub(super) enum Protocol {
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
     protocol: Protocol,
-    /// The bucket may have any key: see [`odd_keys`].
-    is_foreign: bool,
+    contents: Contents,
     /// The HTTP client that was made most recently.
     last: Arc<Mutex<Option<HttpClient>>>,
     reuses_last: bool,
 }
 
 impl Connector {
-    pub(super) fn new(protocol: Protocol, is_foreign: bool) -> Connector {
+    pub(super) fn new(protocol: Protocol, contents: Contents) -> Connector {
         Connector {
             protocol,
-            is_foreign,
+            contents,
             last: Arc::default(),
             reuses_last: false,
         }
@@ -126,10 +129,15 @@ impl HttpConnector for Connector {
             return Ok(client.clone());
         }
         let inner = http_client::connect(options)?;
+        let throttle = match self.contents {
+            Contents::Foreign => Some(Throttle::new()),
+            Contents::Blobs | Contents::Slices => None,
+        };
         let transport = Transport {
             inner,
             protocol: self.protocol.clone(),
-            is_foreign: self.is_foreign,
+            is_foreign: self.contents != Contents::Blobs,
+            throttle,
             needs_md5: false.into(),
         };
         Ok(last.insert(HttpClient::new(transport)).clone())
@@ -140,7 +148,10 @@ impl HttpConnector for Connector {
 struct Transport {
     inner: HttpClient,
     protocol: Protocol,
+    /// The bucket may have any key: see [`odd_keys`].
     is_foreign: bool,
+    /// `None` where the blob store controls the flow.
+    throttle: Option<Throttle>,
     /// The server does not know Azure's CRC, as Azurite does not.
     needs_md5: AtomicBool,
 }
@@ -148,6 +159,15 @@ struct Transport {
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        match &self.throttle {
+            Some(throttle) => throttle.send(|| self.attempt(request.clone())).await,
+            None => self.attempt(request).await,
+        }
+    }
+}
+
+impl Transport {
+    async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let tries_crc = matches!(self.protocol, Protocol::Azure { .. }) && !self.needs_md5.load(Ordering::Relaxed);
         if tries_crc && request.method() == Method::PUT {
             let response = self.send(request.clone()).await?;
@@ -159,32 +179,36 @@ impl HttpService for Transport {
         }
         self.send(request).await
     }
-}
 
-impl Transport {
     async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if self.add_checksum(&mut request).await? || (self.is_foreign && odd_keys::address_marker(&mut request)) {
+        let is_amended = self.is_foreign && amendment::amend(&mut request)?;
+        let is_marker = self.is_foreign && odd_keys::address_marker(&mut request);
+        if self.add_checksum(&mut request).await? || is_amended || is_marker {
             self.sign_again(&mut request).await?;
         }
         if request.extensions().get::<DamageInTransit>().is_some() {
             *request.body_mut() = vec![b'?'; request.body().content_length()].into();
         }
+        let is_own_listing = amendment::is_listing(&request);
         let is_listing = self.is_foreign && odd_keys::is_listing(&request);
         let is_recursive = odd_keys::is_recursive(&request);
-        let is_download = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().query().is_none();
-        if self.is_foreign && matches!(self.protocol, Protocol::Google) && is_download {
-            // Otherwise Google unpacks an object whose encoding is gzip, and ignores ranges.
+        if self.is_foreign && self.may_be_unpacked(&request) {
             request
                 .headers_mut()
                 .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
+
         // A connection that a small request opens may carry blobs later.
         let mut response = workers::with_their_sockets(self.inner.execute(request)).await?;
         if response.status().is_success() {
             if self.is_foreign {
                 description::disguise(response.headers_mut());
+                let headers = ResponseHeaders(response.headers().clone());
+                response.extensions_mut().insert(headers);
             }
-            return if is_listing {
+            return if is_own_listing {
+                amendment::as_object(response).await
+            } else if is_listing {
                 odd_keys::disguise(response, is_recursive).await
             } else {
                 Ok(response)
@@ -198,6 +222,21 @@ impl Transport {
             region_hint.set(region);
         }
         Ok(response)
+    }
+
+    /// Google and R2 unpack an object whose encoding is gzip, and then ignore ranges, unless its download accepts gzip.
+    /// Other servers must not be told so, because a proxy before them might pack what is plain.
+    fn may_be_unpacked(&self, request: &HttpRequest) -> bool {
+        let is_r2 = request
+            .uri()
+            .host()
+            .is_some_and(|host| host.ends_with(".r2.cloudflarestorage.com"));
+        let is_download = [Method::GET, Method::HEAD].contains(request.method())
+            && request
+                .uri()
+                .query()
+                .is_none_or(|query| query.starts_with("generation="));
+        is_download && (is_r2 || matches!(self.protocol, Protocol::Google))
     }
 
     /// Google and Azure verify an upload only against a checksum that it brings. True if one was added.

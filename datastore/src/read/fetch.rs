@@ -191,7 +191,9 @@ impl StoreInner {
             Err(_) if is_newly_reachable().await => self.fetch_verified(blob, None, deadline).await?,
             fetched => fetched?,
         };
-        self.note_sender(blob.id, region);
+        if let Some(region) = region {
+            self.note_sender(blob.id, region);
+        }
         Ok(data)
     }
 
@@ -208,6 +210,12 @@ impl StoreInner {
         self.backends.has(origin)
     }
 
+    /// Fetches a slice from its source, whatever copies there are.
+    pub(crate) async fn fetch_from_source(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+        let holders = Vec::from_iter(self.usable_source(blob).map(Holder::Source));
+        Ok(self.fetch_from(holders, blob, None, deadline).await?.0)
+    }
+
     /// Tries the blob's holders in order, and repeats until the deadline while one of them may still succeed. Also
     /// returns the region whose bucket had the blob, or `None` for its source. The bucket of `except` is not asked.
     pub(crate) async fn fetch_verified(
@@ -216,7 +224,17 @@ impl StoreInner {
         except: Option<Region>,
         deadline: Instant,
     ) -> Result<(Bytes, Option<Region>)> {
-        let mut candidates: Vec<Candidate> = self.holders(blob).into_iter().map(Candidate::new).collect();
+        self.fetch_from(self.holders(blob), blob, except, deadline).await
+    }
+
+    async fn fetch_from(
+        &self,
+        holders: Vec<Holder>,
+        blob: &BlobRef,
+        except: Option<Region>,
+        deadline: Instant,
+    ) -> Result<(Bytes, Option<Region>)> {
+        let mut candidates: Vec<Candidate> = holders.into_iter().map(Candidate::new).collect();
         candidates.retain(|candidate| except.is_none() || candidate.region() != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let progress = Progress::default();

@@ -124,11 +124,9 @@ impl StoreInner {
     }
 
     /// Records that bytes of a blob have come from this region's bucket, as the next ones of its origin probably will.
-    /// `None` stands for an outside bucket whose objects were imported, which is taken to be near the blob's origin.
-    pub(crate) fn note_sender(&self, id: BlobId, region: Option<Region>) {
-        let origin = Region(id.origin);
-        self.with_ahead(origin, |ahead| ahead.set_far(self.is_far(region.unwrap_or(origin))));
-        if region.is_some_and(|region| region != self.local) {
+    pub(crate) fn note_sender(&self, id: BlobId, region: Region) {
+        self.with_ahead(Region(id.origin), |ahead| ahead.set_far(self.is_far(region)));
+        if region != self.local {
             self.probe(id);
         }
     }

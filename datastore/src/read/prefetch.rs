@@ -85,6 +85,7 @@ impl BlobStore {
     #[must_use]
     pub fn is_free(&self, blob: &BlobRef) -> bool {
         self.shared.with_ahead(Region(blob.id.origin), ReadAhead::is_far) == Some(false)
+            && !self.shared.comes_from_source(blob)
             && self.cache().is_some_and(Cache::has_room)
     }
 

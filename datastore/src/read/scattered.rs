@@ -348,7 +348,7 @@ impl StoreInner {
                         backend.bucket.note_read();
                         backend.traffic.lock().read_bytes += blocks.len() as u64;
                         self.note_answer(blob, &backend, true);
-                        self.note_sender(blob.id, Some(backend.region));
+                        self.note_sender(blob.id, backend.region);
                         return Some((Some(table), data));
                     }
                     Ok(None) => {
@@ -378,12 +378,10 @@ impl StoreInner {
         let Admission::Go(permit) = source.admit() else {
             return None;
         };
-        let data = source
+        source
             .read(permit, (slice, blocks.clone()), deadline, self.limits.stall_timeout)
             .await
-            .ok()?;
-        self.note_sender(blob.id, None);
-        Some(data)
+            .ok()
     }
 }
 

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use blob::Slice;
 use tokio::time::{Instant, sleep};
@@ -52,6 +53,31 @@ impl BlobStore {
         };
         self.shared.sources.write().insert(name.to_owned(), next);
     }
+
+    /// Notes whether the nodes repeat imports of a source, and so replace the files whose objects have changed.
+    pub fn set_followed(&self, name: &str, is_followed: bool) {
+        if let Some(KnownSource::Usable(source)) = self.shared.source(name) {
+            source.is_followed.store(is_followed, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a blob is a slice of such a source.
+    #[must_use]
+    pub fn is_followed(&self, blob: &BlobRef) -> bool {
+        self.shared
+            .usable_source(blob)
+            .is_some_and(|source| source.is_followed.load(Ordering::Relaxed))
+    }
+
+    /// Whether any file may depend on a source.
+    #[must_use]
+    pub fn has_sources(&self) -> bool {
+        self.shared
+            .sources
+            .read()
+            .values()
+            .any(|source| !matches!(source, KnownSource::Removed))
+    }
 }
 
 impl StoreInner {
@@ -64,6 +90,16 @@ impl StoreInner {
         match self.source(&blob.slice()?.object.source)? {
             KnownSource::Usable(source) => Some(source),
             KnownSource::Unusable(_) | KnownSource::Removed => None,
+        }
+    }
+
+    /// Whether a blob would probably come from a source, which may bill each byte wherever it stands.
+    pub(super) fn comes_from_source(&self, blob: &BlobRef) -> bool {
+        let Some(slice) = blob.slice() else { return false };
+        match self.source(&slice.object.source) {
+            Some(KnownSource::Usable(source)) => !source.is_copied_here(),
+            Some(KnownSource::Removed) => false,
+            Some(KnownSource::Unusable(_)) | None => true,
         }
     }
 

@@ -5,4 +5,5 @@ mod delete;
 pub(crate) mod discard;
 pub(crate) mod divert;
 pub(crate) mod fence;
+mod slices;
 pub(crate) mod uploader;

@@ -61,7 +61,14 @@ impl FuseFilesystem {
         // `caches.is_settled`: no invalidation of the kernel's names and attributes is pending.
         let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.keeps_open_files(node.home);
-        if is_kept && removal.is_none() && !asks && opening.is_settled() && self.caches.is_settled() {
+        let detached = self.fs.attrs().cached_attr(node.ino).filter(|attr| attr.is_detached());
+        if is_kept
+            && detached.is_none()
+            && removal.is_none()
+            && !asks
+            && opening.is_settled()
+            && self.caches.is_settled()
+        {
             opening.end();
             return reply.opened(
                 self.handles.add_file(node.ino, handle),
@@ -82,14 +89,20 @@ impl FuseFilesystem {
                 return Err(error);
             }
             // Decided only now, by the newest attributes.
-            let caching = with_keep_cache(caching, &fs, node.ino);
+            let caching = match detached {
+                Some(attr) if fs.reads().has_lost_bytes(&attr).await => FopenFlags::FOPEN_DIRECT_IO,
+                _ => with_keep_cache(caching, &fs, node.ino),
+            };
             opening.settle().await;
             opening.end();
             Ok(caching)
         };
         let handles = self.handles.clone();
         self.answer_to(req, work, move |opened| match opened {
-            Ok(caching) => reply.opened(handles.add_file(node.ino, handle), caching),
+            Ok(caching) => {
+                let handle = OpenHandle { number: handle.0 }.with_caching(caching);
+                reply.opened(handles.add_file(node.ino, handle), caching)
+            }
             Err(error) => reply.error(errno(error)),
         });
     }

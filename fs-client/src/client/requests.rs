@@ -11,12 +11,13 @@ use metadata::wire::protocol::Reply;
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::sources::SourceUse;
 use metadata::wire::subvolume::{Amount, Label, Room};
-use metadata::wire::types::{BlobId, NodeRef};
+use metadata::wire::types::{BlobId, BlobRef, NodeRef};
 use metadata::wire::validate::BATCH_MAX;
 use metadata::wire::values::Topology;
 use metadata::wire::writers::Writers;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
+use multicast::levels::IMPORT_RECORDS_LEVEL;
 use std::collections::BTreeMap;
 
 use super::Client;
@@ -117,6 +118,16 @@ impl Client {
             Ok(ReadAnswer::Sources(sources)) => Ok(sources.into_iter().collect()),
             _ => Err(Errno::EIO.into()),
         }
+    }
+
+    /// The first slices of a group's files whose objects are known to be gone. Groups below level 9 know of none.
+    #[doc(hidden)]
+    pub async fn unreadable_slices(&self, group: GroupId) -> Result<Vec<BlobRef>> {
+        // The query makes the nodes report their levels, without the session that `level` would open.
+        if self.engine.level(group) < IMPORT_RECORDS_LEVEL {
+            self.sources(group).await?;
+        }
+        self.fs().reads().unreadable_slices(group).await
     }
 
     /// The regions of blobs, in their order; `None` for one that the group does not refer to.

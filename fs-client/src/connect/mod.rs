@@ -487,6 +487,7 @@ fn learn_sources(cluster: &Cluster, store: &BlobStore) {
             name,
             Some(&source.bucket).filter(|_| source.state != SourceState::Removed),
         );
+        store.set_followed(name, !source.follows.is_empty());
     }
 }
 

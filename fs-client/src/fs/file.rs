@@ -36,6 +36,8 @@ pub struct OpenFile {
     pub(super) streams: Mutex<Streams>,
     /// The file was created by this open and has not been flushed yet: most such files are written next.
     pub is_new: AtomicBool,
+    /// The file is known to be no unchanged import. It can never become one again.
+    pub(super) is_no_import: AtomicBool,
     /// The latest failed close was an implicit one, so no program has seen its error.
     is_close_error_unseen: AtomicBool,
     /// The pages and size that the kernel may have cached.
@@ -78,6 +80,7 @@ impl OpenFile {
             streams: Mutex::default(),
             is_close_error_unseen: AtomicBool::new(false),
             is_new: AtomicBool::new(false),
+            is_no_import: AtomicBool::new(false),
             kernel_view: KernelView::default(),
             unsynced: Mutex::new(Unsynced::new(ino, handover)),
             tails: Tails::default(),

@@ -60,12 +60,12 @@ pub use kernel_view::{Padding, Raise};
 pub use locks::{LockRequest, Locks};
 pub use metadata::wire::publish::PageRequest;
 pub(crate) use names::UnitRule;
-pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
+pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry, Recorded};
 pub use reads::Reads;
 pub use trees::{Located, Setting, Trees, Visit, Walk};
 pub use writes::{
-    Cause, Compacted, Compaction, Folded, ImportedFile, Origin, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted,
-    Unpublished, Write, WriteOutcome, Writes, asked_by, known_asker,
+    Cause, Compacted, Compaction, Folded, ImportedFile, ImportedName, Origin, SharedRange, Thread, UNMOUNT_WINDOW,
+    Uncommitted, Unpublished, Write, WriteOutcome, Writes, asked_by, known_asker,
 };
 
 /// Result of an operation, for an application.

@@ -144,7 +144,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         } => ("mkdir", json!({ "subvolume": label })),
         FsOp::Create { .. } | FsOp::CreateWritten { .. } | FsOp::CreateNameless { .. } => plain("create"),
         FsOp::Link { .. } => plain("link"),
-        FsOp::Publish(publish) if publish.file.is_some() => plain("publish"),
+        FsOp::Publish(publish) if !publish.only_removes() => plain("publish"),
         FsOp::Unlink { .. } | FsOp::Publish(_) => plain("unlink"),
         FsOp::Rmdir { .. } => plain("rmdir"),
         FsOp::Rename { mode, .. } => ("rename", json!({ "mode": mode })),
@@ -200,6 +200,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         | FsOp::Batch(_)
         | FsOp::Replicate { .. }
         | FsOp::Missing { .. }
+        | FsOp::Import { .. }
         | FsOp::RewriteMany { .. }
         | FsOp::Compacted { .. }
         | FsOp::Retain { .. }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::BucketStatus;
+use super::{BucketStatus, SourceStatus};
 
 /// What a node's services have seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,9 @@ pub struct Observations {
     /// The groups whose replicas here refuse updates, because they are from before a failover.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub fenced_groups: Vec<u16>,
+    /// The buckets from which files were imported, if the node leads the global group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<SourceStatus>,
 }
 
 /// The last round of the planner, the task that chooses the members of groups.

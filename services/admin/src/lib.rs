@@ -28,6 +28,7 @@ pub mod region;
 pub mod roster;
 pub mod rules;
 pub mod source;
+mod source_follower;
 mod spread;
 mod steward;
 pub mod subvolume;
@@ -37,4 +38,5 @@ pub mod upgrade;
 pub mod usage;
 pub mod warmup;
 
+pub use source_follower::SourceFollower;
 pub use steward::Steward;

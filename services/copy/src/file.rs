@@ -214,7 +214,7 @@ impl FileCopy {
 }
 
 /// Transfers the content of `source` to `writer`, and finishes the new file.
-async fn pour(state: &State, source: &Opened, writer: &mut dyn Writer) -> io::Result<()> {
+pub async fn pour(state: &State, source: &Opened, writer: &mut dyn Writer) -> io::Result<()> {
     // The offset up to which the progress counter has been advanced. Holes count as progress too.
     let mut done = 0;
     if !writer.share(source).await? {

@@ -1,4 +1,4 @@
-//! Refuses a copy that would write into its source, delete it, or touch the cluster's buckets.
+//! Refuses a copy that would write into its source, delete it, or harm a place that the cluster depends on.
 //!
 //! Comparing the paths of source and target (the two *ends*) is not enough, because a directory of the volume has many
 //! paths: `globalfs:/PATH`, and one in each mount. So each end is also translated into *views*, the directories of
@@ -8,12 +8,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cluster::config::dependencies::User;
 use cluster::error::Result;
 use cluster::progress::Progress;
 use fs_client::connect::topology;
 use fs_fuse::mounts::{self, MountEntry};
 
-use crate::location::{Location, names_of, way_in_volume};
+use crate::location::{Location, key_of, names_of, way_in_volume};
 use crate::plan::{Plan, invalid};
 
 /// A directory of a volume that is visible at or below one end of the copy.
@@ -61,31 +62,40 @@ pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
 }
 
 /// Refuses an end that is inside a region's bucket. Also refuses one that contains such a bucket, if it is the source
-/// or if `--delete` applies to it.
-fn check_buckets(
-    Plan {
+/// or if `--delete` applies to it. An imported folder can be read and written, but `--delete` must not apply to it.
+fn check_buckets(plan: &Plan, progress: &Progress) -> Result {
+    let Plan {
         source,
         target,
         options,
-        cluster,
         ..
-    }: &Plan,
-    progress: &Progress,
-) -> Result {
-    let Some(cluster) = cluster else { return Ok(()) };
-    for region in &cluster.regions {
-        let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else {
+    } = plan;
+    let Some(cluster) = &plan.cluster else { return Ok(()) };
+    for dependency in cluster.dependencies() {
+        let User::Region(_) = dependency.user else { continue };
+        // Any server counts, because one can have many addresses.
+        let Ok(own) = Location::parse(dependency.url.as_ref()) else {
             continue;
         };
-        let touches = |end: &Location, goes_below| own.contains(end) || (goes_below && end.contains(&own));
-        if touches(source, true) || touches(target, options.delete) {
-            let name = &region.name;
+        let is_read = own.contains(source) || source.contains(&own);
+        let is_written = own.contains(target) || (options.delete && target.contains(&own));
+        if is_read || is_written {
             return Err(invalid(format!(
-                "the copy would touch {own}, where region {name} keeps its blobs: choose other paths, and name the \
-                 cluster's files as globalfs:/PATH"
+                "the copy would touch {dependency}: choose other paths, and name the cluster's files as globalfs:/PATH"
             )));
         }
     }
+
+    if options.delete
+        && let Some(folder) = plan.imports().overlapping(&key_of(&target.names))
+    {
+        return Err(invalid(format!(
+            "--delete would delete objects in {target} that the files of source {} need, or that others have written: \
+             leave out --delete",
+            folder.source
+        )));
+    }
+
     if cluster.is_topology_unknown && options.delete && !target.is_in_volume() {
         progress.warn(format!(
             "--delete spares only the buckets that are known: {}",

@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 
 use crate::compare::{self, Need};
 use crate::file::FileCopy;
-use crate::state::{Action, State};
+use crate::send_back::{Outgoing, SendBack};
+use crate::state::{Action, State, join};
 use crate::tree::{Dir, Entry, Kind, TEMPORARY_PREFIX, descend};
 
 const DIRECTORIES_AT_ONCE: usize = 256;
@@ -75,22 +76,15 @@ enum Step {
     Created(Box<Job>),
 }
 
-fn join(path: &[u8], name: &Bytes) -> Bytes {
-    if path.is_empty() {
-        name.clone()
-    } else {
-        [path, name].join(&b'/').into()
-    }
-}
-
 /// Orders by name. In a bucket, an object and a prefix can have the same name. The prefix then comes first, so it is
 /// the one that `Job::choose` keeps if the target cannot hold both.
 fn order(one: &Entry, other: &Entry) -> Ordering {
     (&one.name, other.is_directory()).cmp(&(&other.name, one.is_directory()))
 }
 
-/// Runs `top` and all jobs below it, and then deletes the surplus.
-pub async fn copy_tree(state: &Arc<State>, top: Job) {
+/// Runs `top` and all jobs below it, and then deletes the surplus. `send_back` is set if the target overlaps an
+/// imported folder.
+pub async fn copy_tree(state: &Arc<State>, send_back: Option<&Arc<SendBack>>, top: Job) {
     let (mut waiting, mut running, mut surpluses) = (vec![top], JoinSet::new(), Vec::new());
     loop {
         // Depth first, because a waiting directory keeps its parent open.
@@ -99,7 +93,8 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
             && let Some(job) = waiting.pop()
         {
             let state = state.clone();
-            running.spawn(async move { job.check(&state, job.run(&state).await).await });
+            let send_back = send_back.filter(|send_back| send_back.covers(&job.path)).cloned();
+            running.spawn(async move { job.check(&state, job.run(&state, send_back).await).await });
         }
         let Some(ended) = running.join_next().await else { break };
         if let Some((below, surplus)) = state.check(b"", ended.map_err(Into::into)).flatten() {
@@ -187,8 +182,12 @@ impl Job {
     }
 
     /// Brings the directory's entries up to date. Returns the jobs for its subdirectories, which exist but have yet to
-    /// be filled, and with `--delete` its surplus.
-    async fn run(&self, state: &Arc<State>) -> io::Result<(Vec<Job>, Option<Surplus>)> {
+    /// be filled, and with `--delete` its surplus. `send_back` is set if the target is in an imported folder.
+    async fn run(
+        &self,
+        state: &Arc<State>,
+        send_back: Option<Arc<SendBack>>,
+    ) -> io::Result<(Vec<Job>, Option<Surplus>)> {
         let turn = state.listings.acquire().await;
         state.check_running()?;
         let from = self.source.open().await?;
@@ -206,9 +205,19 @@ impl Job {
                 Ok(Vec::new())
             }
         };
-        let (entries, existing) = tokio::try_join!(from.list(), list_target)?;
+        let (entries, mut existing) = tokio::try_join!(from.list(), list_target)?;
         // Only a large listing keeps its permit until the job ends.
         let _turn = (entries.len() + existing.len() > SMALL_LISTING).then_some(turn);
+
+        let mut entries = self.choose(state, entries);
+        if let Some(send_back) = send_back {
+            let files = Outgoing::take_from(&self.path, &mut entries, &existing);
+            // No object there is a leftover to remove, whatever its name.
+            existing.retain(Entry::is_directory);
+            // A failure does not concern the subdirectories.
+            self.check(state, send_back.send(state, &from, &self.path, files).await)
+                .await;
+        }
 
         // Pair each source entry with its copy and its obstacle, and take both out of `unpaired`. The rest is
         // surplus. The key includes the kind, because in a bucket a name can be an object and a prefix at once.
@@ -230,10 +239,7 @@ impl Job {
             let item = FileCopy::new(from.clone(), entry, into.clone(), path, old);
             async move { (item.await, obstacle) }
         };
-        let mut items = stream::iter(self.choose(state, entries))
-            .map(pair)
-            .buffered(COMPARISONS_AT_ONCE)
-            .boxed();
+        let mut items = stream::iter(entries).map(pair).buffered(COMPARISONS_AT_ONCE).boxed();
         let (mut below, mut work) = (Vec::new(), Vec::new());
         while let Some((mut item, obstacle)) = items.next().await {
             state.check_running()?;

@@ -78,6 +78,12 @@ impl Location {
         self.root == Root::Local
     }
 
+    /// True for `s3://`, `gs://` and `az://`.
+    #[must_use]
+    pub fn is_in_bucket(&self) -> bool {
+        matches!(self.root, Root::Bucket(_))
+    }
+
     /// True if `other` is this location, or is below it.
     pub(crate) fn contains(&self, other: &Location) -> bool {
         match &self.root {
@@ -100,6 +106,11 @@ pub(crate) fn names_of(path: &[u8]) -> Vec<Bytes> {
         .split(|byte| *byte == b'/')
         .filter(|name| !matches!(*name, b"" | b"."));
     names.map(Bytes::copy_from_slice).collect()
+}
+
+/// The key of the object or folder with this path in a bucket.
+pub(crate) fn key_of(names: &[Bytes]) -> String {
+    String::from_utf8_lossy(&names.join(&b'/')).into_owned()
 }
 
 /// The path `to` relative to the directory `from`, both in the volume. `None` if it is not at or below `from`, or is

@@ -9,15 +9,16 @@ use bytes::Bytes;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::progress::Progress;
-use datastore::{BucketConfig, ForeignBucket};
+use datastore::ForeignBucket;
 use fs_client::connect::{self, client_failure};
 use fs_client::{Client, ConnectOptions};
 
 use crate::file::FileCopy;
 use crate::guard;
 use crate::job::{Job, Place, copy_tree};
-use crate::location::{Location, Root};
+use crate::location::{Location, Root, key_of};
 use crate::plan::{Plan, invalid};
+use crate::send_back::{Outgoing, SendBack, Target};
 use crate::state::{Report, State};
 use crate::tree::{Dir, Entry, Kind, Owner, bucket, local, volume};
 
@@ -98,13 +99,7 @@ impl Plan {
             (Root::Volume, Some(client)) => Ok((volume::root(client).await.map_err(client_failure)?, names)),
             (Root::Volume, None) => Err(invalid(format!("{location} needs a cluster: pass --config"))),
             (Root::Bucket(url), _) => {
-                let applies = !self.is_endpoint_only_for_s3 || url.starts_with("s3://");
-                let endpoint = self.buckets.endpoint.clone().filter(|_| applies);
-                let foreign = ForeignBucket::open(&BucketConfig {
-                    url: url.clone(),
-                    endpoint,
-                    ..self.buckets.clone()
-                });
+                let foreign = ForeignBucket::open(&self.bucket(url));
                 // Only the last name is looked up, because the credentials may not allow listing the prefixes above it.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));
                 let check = (!self.trusts_upload_times).then(|| bucket::VersionCheck::new(progress));
@@ -114,6 +109,26 @@ impl Plan {
                 ))
             }
         }
+    }
+
+    /// The way into imported folders, if the target's directory with this path overlaps any. `root` is any directory of
+    /// the target.
+    fn send_back(&self, root: &Dir, top: &[Bytes], client: Option<&Client>) -> Option<Arc<SendBack>> {
+        let Root::Bucket(url) = &self.target.root else {
+            return None;
+        };
+        let top = key_of(top);
+        let imports = self.imports();
+        imports.overlapping(&top)?;
+        let target = Target {
+            bucket: bucket::of_directory(root)?,
+            url: url.clone(),
+            imports,
+            client: client.cloned(),
+            cluster: self.cluster.clone()?,
+            region: self.region.clone(),
+        };
+        Some(Arc::new(SendBack::new(target, top)))
     }
 
     async fn copy(&self, client: Option<&Client>, mount_points: Vec<Bytes>, progress: &Progress) -> Result<Report> {
@@ -131,7 +146,7 @@ impl Plan {
         }
 
         let (root, names) = self.open(&self.target, client, progress).await?;
-        let (mut found, mut missing) = follow(root, names).await.map_err(at(&self.target))?;
+        let (mut found, mut missing) = follow(root.clone(), names).await.map_err(at(&self.target))?;
         // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
         let mut new_name = None;
         if file.is_some() && !self.target.is_directory {
@@ -141,6 +156,8 @@ impl Plan {
                 .map(|entry| entry.name);
             new_name = replaced.or_else(|| missing.split_off_last().cloned());
         }
+        let top_len = self.target.names.len().saturating_sub(new_name.is_some().into());
+        let send_back = self.send_back(&root, &self.target.names[..top_len], client);
         let owner = source
             .entry
             .as_ref()
@@ -155,13 +172,14 @@ impl Plan {
             self.confirm_emptying(&source, top, progress).await?;
         }
 
-        let is_posix = !matches!(self.target.root, Root::Bucket(_));
+        let is_posix = !self.target.is_in_bucket();
         let state = Arc::new(State::new(self.options.clone(), progress, top, is_posix, mount_points));
         let work = async {
             match file {
                 None => {
                     copy_tree(
                         &state,
+                        send_back.as_ref(),
                         Job {
                             path: Bytes::new(),
                             source,
@@ -173,8 +191,12 @@ impl Plan {
                 }
                 Some(entry) => {
                     let name = new_name.unwrap_or_else(|| entry.name.clone());
-                    state.check(&name, copy_file(&state, source.parent, entry, name.clone()).await);
+                    let copied = copy_file(&state, send_back.as_ref(), source.parent, entry, name.clone()).await;
+                    state.check(&name, copied);
                 }
+            }
+            if let Some(send_back) = &send_back {
+                send_back.finish(&state).await;
             }
             if let Some(top) = state.top.as_ref().filter(|_| !self.options.dry_run) {
                 state.check(b"", top.sync().await);
@@ -249,14 +271,36 @@ async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])>
 }
 
 /// Copies a source that is a single file. `path` is its name in the target directory.
-async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
+async fn copy_file(
+    state: &Arc<State>,
+    send_back: Option<&Arc<SendBack>>,
+    from: Dir,
+    entry: Entry,
+    path: Bytes,
+) -> io::Result<()> {
     let old = if let Some(top) = &state.top {
         top.lookup(&path).await?
     } else {
         None
     };
+    if !state.options.filter.admits(&entry.name, false) {
+        return Ok(());
+    }
+    if let Some(send_back) = send_back
+        && send_back.covers(b"")
+        && entry.kind == Kind::File
+    {
+        if from.is_encrypted() {
+            state.warn_of_plain_text(&path);
+        }
+        let object = old.filter(|old| old.kind == Kind::File);
+        return send_back
+            .send(state, &from, b"", vec![Outgoing { entry, path, object }])
+            .await;
+    }
+
     let mut file = FileCopy::new(from, entry, state.top.clone(), path, old).await;
-    if state.options.filter.admits(&file.entry.name, false) && !file.count_if_done(state) {
+    if !file.count_if_done(state) {
         if file.from.is_encrypted() && state.top.as_ref().is_some_and(|top| !top.is_encrypted()) {
             state.warn_of_plain_text(&file.path);
         }

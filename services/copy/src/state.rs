@@ -73,6 +73,8 @@ pub struct Report {
     pub updated: u64,
     /// Files that the target had already.
     pub unchanged: u64,
+    /// Files that are unchanged since their import, and whose objects have changed or are gone. They are not sent.
+    pub outdated: u64,
     /// Files and directories that were deleted.
     pub deleted: u64,
     /// Special files, and symbolic links that a bucket cannot hold.
@@ -81,6 +83,8 @@ pub struct Report {
     pub failed: u64,
     /// Those of them that have left the source since they were listed.
     pub vanished: u64,
+    /// Those of them whose objects in an imported folder have other contents, which must not be overwritten.
+    pub conflicts: u64,
     /// The first paths that have failed.
     pub failures: Vec<FailedPath>,
     /// A signal has ended the copy early.
@@ -162,14 +166,23 @@ impl State {
     /// Waits until there is memory for a file of this size. Each file is charged at least an equal share for `parallel`
     /// files, so the same semaphore also limits their number.
     pub async fn turn(&self, size: u64) -> io::Result<OwnedSemaphorePermit> {
-        let kib = (size >> 10)
-            .min(FILE_KIB_MAX)
-            .max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
+        self.turn_for_whole(size.min(FILE_KIB_MAX << 10)).await
+    }
+
+    /// As [`State::turn`], for a file that is in memory all at once.
+    pub async fn turn_for_whole(&self, size: u64) -> io::Result<OwnedSemaphorePermit> {
+        let all_kib = self.options.files_kib();
+        let kib = (size >> 10).clamp(all_kib / u64::from(self.options.parallel.max(1)), all_kib);
         self.memory
             .clone()
             .acquire_many_owned(kib as u32)
             .await
             .map_err(|_| io::ErrorKind::Interrupted.into())
+    }
+
+    /// True if the memory for files has room for all of a file of this size.
+    pub fn can_hold_whole(&self, size: u64) -> bool {
+        size >> 10 <= self.options.files_kib()
     }
 
     /// True if the target cannot be given this kind.
@@ -291,7 +304,11 @@ impl State {
         // the failures in a row.
         let is_own = matches!(
             error.kind(),
-            io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
+            io::ErrorKind::PermissionDenied
+                | io::ErrorKind::NotFound
+                | io::ErrorKind::InvalidFilename
+                | io::ErrorKind::AlreadyExists
+                | io::ErrorKind::FileTooLarge
         );
         let path = shown(path);
         self.progress.warn(format_args!("{path:?}: {error}"));
@@ -317,6 +334,15 @@ pub(crate) struct FirstName {
     pub path: Bytes,
     /// The identity of the target's file, if that was up to date already and had several names.
     pub kept: Option<Identity>,
+}
+
+/// The path of an entry of the directory at `path`.
+pub(crate) fn join(path: &[u8], name: &Bytes) -> Bytes {
+    if path.is_empty() {
+        name.clone()
+    } else {
+        [path, name].join(&b'/').into()
+    }
 }
 
 /// Splits a path into its directory, which is empty or ends in a slash, and its last name.

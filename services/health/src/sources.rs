@@ -13,6 +13,7 @@ use cluster::units::ByteSize;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use metadata::wire::sources::{SourceState, SourceUse};
+use metadata::wire::types::{BlobRef, SourceObject};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -30,9 +31,12 @@ pub struct SourceReport {
     /// The bytes of those slices.
     pub bytes: u64,
     /// The unadopted slices that a group no longer refers to, but another may, because files move between groups. They
-    /// count until the garbage collector has decided on them.
+    /// are no need of their own: the group that has the file counts them too.
     pub departed_slices: u64,
-    /// The names of the groups that have any of these slices.
+    /// The slices of files whose objects were reported as changed or gone. Each group tells of at most
+    /// [`ITEMS_MAX`](metadata::wire::imports::ITEMS_MAX).
+    pub unreadable_slices: u64,
+    /// The names of the groups that need the source.
     pub groups: Vec<String>,
 }
 
@@ -46,11 +50,7 @@ impl SourceReport {
     /// How much depends on the source, as a text for people.
     #[must_use]
     pub fn describe_need(&self) -> String {
-        format!(
-            "{} in {}",
-            ByteSize(self.bytes),
-            counted(self.slices + self.departed_slices, "slice")
-        )
+        format!("{} in {}", ByteSize(self.bytes), counted(self.slices, "slice"))
     }
 }
 
@@ -59,6 +59,8 @@ impl SourceReport {
 pub struct Dependence {
     /// What each group that has answered knows, by the name of the source.
     pub by_group: BTreeMap<GroupId, BTreeMap<String, SourceUse>>,
+    /// The first slices of each group's files whose objects were reported as changed or gone.
+    pub unreadable: BTreeMap<GroupId, Vec<BlobRef>>,
     /// The names of the other groups. They may depend on any source.
     pub silent_groups: Vec<String>,
 }
@@ -67,22 +69,38 @@ impl Dependence {
     /// Asks all groups at once, and waits up to `patience` for each. With `is_strict`, an answer includes all that its
     /// group has committed.
     pub async fn ask(client: &Client, cluster: &Cluster, patience: Duration, is_strict: bool) -> Dependence {
-        let ask = async |group| {
-            if is_strict {
-                client.catch_up_with(group).await?;
-            }
-            client.sources(group).await
-        };
-        let answers = join_all(cluster.groups.iter().map(|group| timeout(patience, ask(group.id)))).await;
+        let asking = cluster
+            .groups
+            .iter()
+            .map(|group| timeout(patience, ask_group(client, group.id, is_strict)));
+        let answers = join_all(asking).await;
 
         let mut dependence = Dependence::default();
         for (group, answer) in cluster.groups.iter().zip(answers) {
-            match answer {
-                Ok(Ok(sources)) => _ = dependence.by_group.insert(group.id, sources),
-                Ok(Err(_)) | Err(_) => dependence.silent_groups.push(group.name.clone()),
+            if let Ok(Ok(GroupAnswer { sources, unreadable })) = answer {
+                dependence.by_group.insert(group.id, sources);
+                dependence.unreadable.insert(group.id, unreadable);
+            } else {
+                dependence.silent_groups.push(group.name.clone());
             }
         }
         dependence
+    }
+
+    /// The groups that need any source.
+    #[must_use]
+    pub fn needy_groups(&self) -> BTreeSet<GroupId> {
+        let needy = self
+            .by_group
+            .iter()
+            .filter(|(_, sources)| sources.values().any(SourceUse::is_needed));
+        needy.map(|(group, _)| *group).collect()
+    }
+
+    /// The object of each unreadable slice.
+    pub fn unreadable_objects(&self) -> impl Iterator<Item = &SourceObject> {
+        let slices = self.unreadable.values().flatten().filter_map(BlobRef::slice);
+        slices.map(|slice| &slice.object)
     }
 
     /// The report on the source with this name.
@@ -98,14 +116,15 @@ impl Dependence {
         }
 
         for (group, sources) in &self.by_group {
-            let Some(known) = sources.get(name).filter(|known| known.is_needed()) else {
-                continue;
-            };
-            report.slices += known.slices;
-            report.bytes += known.bytes;
-            report.departed_slices += known.departed;
-            report.groups.push(cluster.group_name(*group));
+            let Some(counts) = sources.get(name) else { continue };
+            report.slices += counts.slices;
+            report.bytes += counts.bytes;
+            report.departed_slices += counts.departed;
+            if counts.is_needed() {
+                report.groups.push(cluster.group_name(*group));
+            }
         }
+        report.unreadable_slices = self.unreadable_objects().filter(|object| object.source == name).count() as u64;
         report
     }
 
@@ -120,4 +139,21 @@ impl Dependence {
             .filter(|report| report.is_needed() || is_listed(report))
             .collect()
     }
+}
+
+struct GroupAnswer {
+    sources: BTreeMap<String, SourceUse>,
+    unreadable: Vec<BlobRef>,
+}
+
+async fn ask_group(client: &Client, group: GroupId, is_strict: bool) -> fs_client::Result<GroupAnswer> {
+    if is_strict {
+        client.catch_up_with(group).await?;
+    }
+    let sources = client.sources(group).await?;
+    let mut unreadable = Vec::new();
+    if sources.values().any(SourceUse::is_needed) {
+        unreadable = client.unreadable_slices(group).await?;
+    }
+    Ok(GroupAnswer { sources, unreadable })
 }

@@ -6,6 +6,7 @@ pub mod bucket_watch;
 mod cloud_entry;
 pub mod collect;
 pub mod compactor;
+mod copy_round;
 pub mod mirror;
 pub mod ownership;
 mod pace;

@@ -20,16 +20,19 @@ use datastore::{BlobStore, Region};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
 use futures::StreamExt;
-use metadata::wire::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
+use metadata::wire::copies::{Backlog, Claim, CopyStatus, CopyTask, Direction};
+use metadata::wire::imports::ImportChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
-use metadata::wire::types::{BLOB_BYTES_MAX, TimeNs};
+use metadata::wire::types::{BLOB_BYTES_MAX, BlobRef, TimeNs};
 use multicast::ids::GroupId;
+use multicast::levels::IMPORT_RECORDS_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cloud_entry::CloudEntry;
+use crate::copy_round::{Ending, Round, put_slices_last};
 use crate::pace::Pace;
 
 /// Copies under way per worker, and their bytes per direction.
@@ -44,6 +47,8 @@ const LINGER: Duration = Duration::from_secs(10);
 /// The pauses of a worker whose copies all fail.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pause of a worker that has only failed to read imported objects. New blobs wait for it, so it does not grow.
+const PAUSE_FOR_SOURCES: Duration = Duration::from_millis(250);
 /// A region's own replicators count as absent if none has claimed a task for this long.
 const ABSENT: Duration = Duration::from_secs(60);
 /// Another region's replicator stands in only once a copy has been due for this long.
@@ -190,21 +195,22 @@ impl Replicator {
             lasts_ms: CLAIM_LASTS_MAX.min(cluster.timeouts.collect / 4).as_millis().max(1) as u32,
             is_in_target: store.local().0 == direction.target,
         };
-        let mut reports: Vec<CopyReport> = Vec::new();
+        let mut round = Round::default();
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut has_warned_of_sources = false;
         loop {
             // If all copies of the last round have failed, the worker reports them without a new claim, and pauses.
-            let failure = reports.first().and_then(|first| first.failure.clone());
-            let failure = failure.filter(|_| reports.iter().all(|report| report.failure.is_some()));
+            let ending = round.ending();
             let is_relieved = worker.is_relieved.load(Ordering::Relaxed);
-            let claim = (failure.is_none() && !is_relieved).then_some(claim);
+            let goes_on = !is_relieved && matches!(ending, Ending::Idle | Ending::Progress);
+            report_gone(client, home, round.gone).await;
             let op = FsOp::Replicate {
                 home,
                 direction,
-                reports: std::mem::take(&mut reports),
-                claim,
+                reports: round.reports,
+                claim: if goes_on { Some(claim) } else { None },
             };
-            let tasks = match client.update(op).await.map_err(connect::client_failure)? {
+            let mut tasks = match client.update(op).await.map_err(connect::client_failure)? {
                 Ok(Done::Claimed(tasks)) => tasks,
                 other => {
                     return Err(Failure::new(
@@ -213,34 +219,55 @@ impl Replicator {
                     ));
                 }
             };
-            if let Some(problem) = failure {
-                tracing::warn!(
-                    group = cluster.group_name(home),
-                    problem,
-                    "cannot copy blobs; see `globalfs data status`"
-                );
-                sleep(backoff.next_full_pause()).await;
-            } else if is_relieved || (tasks.is_empty() && timeout(LINGER, worker.is_due.notified()).await.is_err()) {
-                return Ok(());
+            match ending {
+                Ending::BucketsFailed(problem) => {
+                    let group = cluster.group_name(home);
+                    tracing::warn!(group, problem, "cannot copy blobs; see `globalfs data status`");
+                    sleep(backoff.next_full_pause()).await;
+                }
+                Ending::SourcesFailed(problem) => {
+                    if !has_warned_of_sources {
+                        let group = cluster.group_name(home);
+                        tracing::warn!(group, problem, "cannot copy imported files; see `globalfs data status`");
+                        has_warned_of_sources = true;
+                    }
+                    sleep(PAUSE_FOR_SOURCES).await;
+                }
+                Ending::Idle | Ending::Progress => {
+                    if is_relieved || (tasks.is_empty() && timeout(LINGER, worker.is_due.notified()).await.is_err()) {
+                        return Ok(());
+                    }
+                }
             }
 
             // For up to a quarter of the claim, `await_blob` waits for another region of this cloud to fetch a blob
             // from another cloud first, because copying it from there is cheaper.
             let until = Instant::now() + Duration::from_millis(u64::from(lasts_ms) / 4);
-            let copies = futures::stream::iter(tasks).map(|task| async move {
-                if !task.may_exist {
-                    worker.entry.await_blob(store, task.blob.id, until).await;
-                }
-                self.copy(store, direction, task).await
+            let running = Mutex::new(Round::default());
+            put_slices_last(&mut tasks);
+            let copies = futures::stream::iter(tasks).for_each_concurrent(BLOBS_AT_ONCE, |task| {
+                self.copy(store, direction, worker, task, until, &running)
             });
-            reports = copies.buffer_unordered(BLOBS_AT_ONCE).collect().await;
-            if reports.iter().any(|report| report.failure.is_none()) {
+            copies.await;
+            round = running.into_inner();
+            if round.ending() == Ending::Progress {
                 backoff.reset();
             }
         }
     }
 
-    async fn copy(&self, store: &BlobStore, direction: Direction, task: CopyTask) -> CopyReport {
+    async fn copy(
+        &self,
+        store: &BlobStore,
+        direction: Direction,
+        worker: &Worker,
+        task: CopyTask,
+        until: Instant,
+        round: &Mutex<Round>,
+    ) {
+        if !task.may_exist {
+            worker.entry.await_blob(store, task.blob.id, until).await;
+        }
         let budget = {
             let mut budgets = self.budgets.lock();
             budgets
@@ -249,19 +276,28 @@ impl Replicator {
                 .clone()
         };
         let _room = budget.acquire_many(task.blob.len_bytes.min(BLOB_BYTES_MAX)).await;
+        if round.lock().skip_if_silent(&task) {
+            return;
+        }
         sleep(self.pace.reserve(task.blob.len_bytes.into())).await;
         let copied = store.copy(&task.blob, Region(direction.target), task.may_exist).await;
-        CopyReport {
-            blob: task.blob.id,
-            number: task.number,
-            failure: copied.err().map(|error| shortened(error.to_string())),
-        }
+        round.lock().note(&task, copied);
     }
 }
 
-fn shortened(mut reason: String) -> String {
-    while reason.len() > REASON_BYTES_MAX {
-        reason.pop();
+/// Tells a group that the objects of these slices are gone. If that fails, their next failed copies repeat it.
+async fn report_gone(client: &Client, home: GroupId, slices: Vec<BlobRef>) {
+    if slices.is_empty()
+        || !client
+            .level(home)
+            .await
+            .is_ok_and(|level| level >= IMPORT_RECORDS_LEVEL)
+    {
+        return;
     }
-    reason
+    let change = ImportChange::Gone(slices);
+    let outcome = client.update(FsOp::Import { home, change }).await;
+    if !matches!(outcome, Ok(Ok(_))) {
+        tracing::debug!(?outcome, "cannot report imported objects as gone");
+    }
 }

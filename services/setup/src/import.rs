@@ -12,6 +12,7 @@ use admin::operator::Operator;
 use admin::source;
 use cluster::config::{Cluster, home};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::progress::Progress;
 use cluster::text::plain_path;
 use datastore::BucketConfig;
 use metadata::wire::sources::SourceState;
@@ -28,6 +29,7 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
         ..
     } = *operator;
     let Some(file) = plan.access.credentials_file.clone() else {
+        warn_of_keys_in_shell(&plan, progress);
         let prepared = import::prepare(operator, &plan, own_region).await?;
         check_replacement(cluster, &plan, &prepared, |known| *known == prepared.bucket)?;
         return import::run(operator, &plan, &prepared).await;
@@ -45,6 +47,13 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
     plan.access.url = plan.url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let candidate = Candidate::read(plan.access)?;
     plan.access = candidate.config.clone();
+    let keys = candidate.for_service().keys.unwrap_or_default().to_lowercase();
+    if keys.contains("session_token") {
+        progress.warn(
+            "these keys have a session token, and the files cannot be read once it has expired: use lasting keys or \
+             --machine-role, or renew them in time with --replace-keys",
+        );
+    }
     let mut prepared = import::prepare(operator, &plan, own_region).await?;
 
     if cluster.token_roster().is_none() {
@@ -108,4 +117,19 @@ fn check_replacement(
         prepared.name
     );
     Err(Failure::new(ErrorKind::Conflict, problem))
+}
+
+/// Keys in the environment come before a machine's role, so the trial of the access would say nothing about that.
+fn warn_of_keys_in_shell(plan: &Plan, progress: &Progress) {
+    let variables: &[&str] = match plan.url.split_once("://") {
+        _ if plan.access.credentials.is_none() => &[],
+        Some(("s3", _)) => &["AWS_ACCESS_KEY_ID"],
+        Some(("az", _)) => &["AZURE_STORAGE_ACCOUNT_KEY", "AZURE_CLIENT_SECRET"],
+        _ => &["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT"],
+    };
+    for variable in variables {
+        if std::env::var_os(variable).is_some() {
+            progress.warn(format!("the source is tried with {variable}, and not with this machine's role: unset it, unless all machines have it"));
+        }
+    }
 }

@@ -358,6 +358,7 @@ async fn check_buckets(
     let check = async |region: &cluster::config::Region| {
         let owner = draft.owner_of_bucket(region)?;
         if let Some(Candidate { config: new, .. }) = new.filter(|_| region.name == admission.own.region) {
+            draft.refuse_imported(new)?;
             // A new region's bucket must be unused, or have this region's stamp: the region's other servers may be
             // joining with the same options.
             let opened = checks::open_unused(new).await;

@@ -356,6 +356,7 @@ impl Applicant<'_> {
             secrets::spread(self.client, cluster, keys.as_slice()).await?;
             let bucket =
                 config::located(&cluster.home().0, files::new_region("", bucket).bucket).map_err(anyhow::Error::msg)?;
+            cluster.refuse_imported(&bucket)?;
             let opened = checks::open_unused(&bucket).await;
             opened.map_err(|failure| {
                 Failure::new(

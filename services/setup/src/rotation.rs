@@ -187,6 +187,8 @@ pub async fn prepare_bucket(
 
     let mut bucket = admin::region::chosen_bucket(cluster, Some(option), None)?;
     bucket.credentials_file = keys.map(Into::into).or(bucket.credentials_file);
+    // The keys may name the server, so only now is it known where the trial below would write.
+    cluster.refuse_imported(&bucket)?;
     let candidate = Candidate::read(bucket)?;
 
     // A repeated command may have switched the region already.

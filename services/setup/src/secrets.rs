@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use admin::roster;
+use admin::operator::Operator;
+use admin::{roster, source};
 use cluster::config::home::{self, MASTER_KEYS, Secret};
 use cluster::config::roster::{Kind, Versions};
 use cluster::config::{self, Cluster, Node};
@@ -18,6 +19,7 @@ use fs_client::connect::enrolment::{self, Request};
 use fs_client::connect::members::Members;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
+use metadata::wire::sources::SourceState;
 use tokio::time::{Instant, sleep};
 
 use crate::{checks, files, recovery};
@@ -138,4 +140,51 @@ pub(crate) async fn publish(
 pub async fn share_master_keys(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<Vec<String>> {
     let secret = checks::secret(MASTER_KEYS.into(), files::read_input(&cluster.key_file())?);
     publish(client, cluster, secret, progress).await
+}
+
+/// Empties the keys of a removed source on all machines, so that those that join later do not get them either.
+///
+/// The secret stays on the roster, because its version must go on rising if the source comes back.
+pub async fn withdraw_source_keys(operator: &Operator<'_>, source: &str) -> Result {
+    let cluster = &source::newest_cluster(operator).await?;
+    let path = home::source_keys(source);
+    let is_shared = cluster
+        .token_roster()
+        .is_some_and(|roster| roster.secrets.contains_key(&path));
+    if !is_shared || !is_removed(cluster, source) {
+        return Ok(());
+    }
+    enrolment::refresh(cluster).await?;
+    if cluster
+        .home()
+        .0
+        .join(&path)
+        .metadata()
+        .is_ok_and(|file| file.len() == 0)
+    {
+        return Ok(());
+    }
+
+    publish(
+        operator.client,
+        cluster,
+        checks::secret(path, Vec::new()),
+        operator.progress,
+    )
+    .await?;
+    if is_removed(&source::newest_cluster(operator).await?, source) {
+        return Ok(());
+    }
+    let problem = format!(
+        "source {source} was imported again while its keys were withdrawn: keep its objects, and repeat that import \
+         with --keys and --replace-keys"
+    );
+    Err(Failure::new(ErrorKind::Conflict, problem))
+}
+
+fn is_removed(cluster: &Cluster, source: &str) -> bool {
+    cluster
+        .sources
+        .get(source)
+        .is_some_and(|entry| entry.state == SourceState::Removed)
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use datastore::Amendment;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use object_store::memory::InMemory;
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::kernel::{self, Machine};
-use crate::network;
+use crate::{listing, network};
 
 /// The latency that a store adds to a request, and again to its response.
 const SERVICE_TIME: Duration = Duration::from_millis(8);
@@ -39,6 +40,8 @@ pub struct Bucket(Arc<Mutex<State>>);
 struct State {
     region: usize,
     objects: Arc<InMemory>,
+    /// The objects before each change, if the bucket keeps versions.
+    past: Option<Vec<InMemory>>,
     /// The number of outages in progress. The bucket answers only while this is 0.
     outages: u32,
 }
@@ -53,10 +56,63 @@ impl Bucket {
         let bucket = Bucket(Arc::new(Mutex::new(State {
             region,
             objects: Arc::default(),
+            past: None,
             outages: 0,
         })));
         BUCKETS.lock().insert(name.into(), bucket.clone());
         bucket
+    }
+
+    /// Keeps overwritten and deleted objects from now on. Each change then copies the index, so this is for small buckets.
+    pub fn keep_versions(&self) {
+        self.0.lock().past.get_or_insert_default();
+    }
+
+    /// The objects, for a change.
+    fn objects_to_change(&self) -> Arc<InMemory> {
+        let mut state = self.0.lock();
+        let objects = state.objects.clone();
+        if let Some(past) = &mut state.past {
+            past.push(objects.fork());
+        }
+        objects
+    }
+
+    fn objects(&self) -> Arc<InMemory> {
+        self.0.lock().objects.clone()
+    }
+
+    /// The present objects, and then the earlier states that the bucket has kept.
+    fn states(&self) -> Vec<InMemory> {
+        let state = self.0.lock();
+        let mut states = vec![InMemory::clone(&state.objects)];
+        states.extend(state.past.iter().flatten().cloned());
+        states
+    }
+
+    /// Answers a get, which may be for a version, or stand for a listing.
+    async fn answer(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
+        if let Some(amendment) = options.extensions.get::<Amendment>()
+            && amendment.is_listing
+        {
+            let reply = InMemory::new();
+            let page = listing::page(&self.states(), amendment).await?;
+            reply.put(location, page.into()).await?;
+            return reply.get(location).await;
+        }
+        let Some(version) = &options.version else {
+            return self.objects().get_opts(location, options).await;
+        };
+        for state in self.states() {
+            let head = state.head(location).await;
+            if head.is_ok_and(|object| listing::version_of(&object) == *version) {
+                return state.get_opts(location, options).await;
+            }
+        }
+        Err(Error::NotFound {
+            path: location.to_string(),
+            source: "NoSuchVersion".into(),
+        })
     }
 
     /// Begins or ends an outage. Several may overlap.
@@ -80,32 +136,30 @@ impl Bucket {
 
     /// Stores an object, as the owner of a source would.
     pub fn put(&self, key: &str, content: Bytes) {
-        let objects = self.0.lock().objects.clone();
-        at_once(objects.put(&key.into(), content.into()));
+        at_once(self.objects_to_change().put(&key.into(), content.into()));
     }
 
     /// Deletes an object, if it exists.
     pub fn delete(&self, key: &str) {
-        let objects = self.0.lock().objects.clone();
-        at_once(objects.delete(&key.into()));
+        at_once(self.objects_to_change().delete(&key.into()));
     }
 
     /// The contents of each blob in the bucket.
     pub fn blobs(&self) -> Vec<Bytes> {
-        let objects = self.0.lock().objects.clone();
+        let objects = self.objects();
         let read = async |found: ObjectMeta| objects.get(&found.location).await?.bytes().await;
         at_once(objects.list(Some(&"blobs".into())).and_then(read).try_collect())
     }
 
     /// The number of objects below `folder`.
     pub fn count_objects(&self, folder: &str) -> usize {
-        let objects = self.0.lock().objects.clone();
+        let objects = self.objects();
         at_once(objects.list(Some(&folder.into())).try_collect::<Vec<_>>()).len()
     }
 
     /// Deletes the blobs, and leaves the bucket's stamp and the backup.
     pub fn delete_blobs(&self) {
-        let objects = self.0.lock().objects.clone();
+        let objects = self.objects();
         let delete = async |found: ObjectMeta| objects.delete(&found.location).await;
         at_once(objects.list(Some(&"blobs".into())).try_for_each(delete));
     }
@@ -135,8 +189,8 @@ struct Client {
 
 impl Client {
     /// Simulates one network trip, of a request or of a response: waits for its delay, and applies the present faults.
-    /// Returns the bucket's objects if the message arrives.
-    async fn travel(&self) -> Result<Arc<InMemory>> {
+    /// Returns the bucket if the message arrives.
+    async fn travel(&self) -> Result<Bucket> {
         let failure = |why: &str| Error::Generic {
             store: "S3",
             source: why.into(),
@@ -163,7 +217,7 @@ impl Client {
         while line().are_buckets_stalled {
             sleep(CONNECT_TIMEOUT).await;
         }
-        Ok(bucket.0.lock().objects.clone())
+        Ok(bucket)
     }
 
     /// Runs `work` without the machine's clock error: objects get their times from the store's clock, which is right.
@@ -180,7 +234,8 @@ impl ObjectStore for Client {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         // Store a copy, because the payload may be a slice that keeps its sender's buffer alive.
         let payload = Bytes::copy_from_slice(&Bytes::from(payload)).into();
-        let result = self.by_true_clock(self.travel().await?.put_opts(location, payload, options));
+        let objects = self.travel().await?.objects_to_change();
+        let result = self.by_true_clock(objects.put_opts(location, payload, options));
         self.travel().await.and(result)
     }
 
@@ -189,17 +244,18 @@ impl ObjectStore for Client {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.travel().await?.put_multipart_opts(location, options).await
+        let objects = self.travel().await?.objects_to_change();
+        objects.put_multipart_opts(location, options).await
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let result = self.travel().await?.get_opts(location, options).await;
+        let result = self.travel().await?.answer(location, options).await;
         self.travel().await.and(result)
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let client = self.clone();
-        async move { Ok(client.travel().await?.delete_stream(locations)) }
+        async move { Ok(client.travel().await?.objects_to_change().delete_stream(locations)) }
             .try_flatten_stream()
             .boxed()
     }
@@ -208,19 +264,20 @@ impl ObjectStore for Client {
         let client = self.clone();
         let prefix = prefix.cloned();
         let listing = async move {
-            let listed = client.travel().await?.list(prefix.as_ref());
+            let listed = client.travel().await?.objects().list(prefix.as_ref());
             client.travel().await.and(Ok(listed))
         };
         listing.try_flatten_stream().boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let result = self.travel().await?.list_with_delimiter(prefix).await;
+        let result = self.travel().await?.objects().list_with_delimiter(prefix).await;
         self.travel().await.and(result)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let result = self.by_true_clock(self.travel().await?.copy_opts(from, to, options));
+        let objects = self.travel().await?.objects_to_change();
+        let result = self.by_true_clock(objects.copy_opts(from, to, options));
         self.travel().await.and(result)
     }
 }

@@ -12,6 +12,7 @@ pub mod cloud;
 mod coroutine;
 pub mod kernel;
 mod libc_calls;
+mod listing;
 pub mod network;
 mod row_store;
 

@@ -496,6 +496,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::RemoveXattr { node, .. }
         | FsOp::Unprotect { dir: node }
         | FsOp::SetPlacement { dir: node, .. } => inodes.push(node.ino),
+        FsOp::Import { change, .. } => inodes.extend(change.directory().map(|dir| dir.ino)),
         FsOp::ReleaseOrphans { inodes: released, .. } => inodes.extend(released),
         FsOp::RewriteMany { rewrites, .. } => inodes.extend(rewrites.iter().map(|rewrite| rewrite.node.ino)),
         FsOp::Accessed { files, .. } => inodes.extend(files.iter().map(|(ino, _)| *ino)),

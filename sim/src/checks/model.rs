@@ -716,6 +716,7 @@ impl Operands {
             | FsOp::StageMove { dir: node, .. }
             | FsOp::Unprotect { dir: node }
             | FsOp::SetPlacement { dir: node, .. } => named.nodes.push(*node),
+            FsOp::Import { change, .. } => named.nodes.extend(change.directory()),
             FsOp::ReleaseOrphans { .. }
             | FsOp::Collected { .. }
             | FsOp::CancelMove { .. }

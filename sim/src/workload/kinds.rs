@@ -97,7 +97,8 @@ impl OpKind {
             FsOp::Ledger { .. } => OpKind::Ledger,
             FsOp::Share { .. } => OpKind::Share,
             FsOp::Unprotect { .. } => OpKind::Unprotect,
-            FsOp::Publish(_) => OpKind::Publish,
+            // Imports need sources, so only the simulated clusters make them.
+            FsOp::Publish(_) | FsOp::Import { .. } => OpKind::Publish,
             FsOp::Register(_) => OpKind::Register,
             FsOp::Access(_) => OpKind::Access,
             FsOp::MoveInodes { .. } => OpKind::MoveInodes,

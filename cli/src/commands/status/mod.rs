@@ -41,7 +41,7 @@ const LINES_MAX: usize = 12;
 
 Exit code 0 if all is well; 5 if a promise is broken, a node is down, a group has no primary, a replica is halted or quarantined, a node's \
 clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, nodes \
-cannot reach each other, or a clone of a node was just refused; 4 if no node answers.")]
+cannot reach each other, imported files cannot be read, a followed import keeps failing, or a clone of a node was just refused; 4 if no node answers.")]
 pub struct StatusArgs {
     /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]

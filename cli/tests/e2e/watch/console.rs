@@ -155,6 +155,7 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
         ("buckets", "working"),
         ("buckets", "of 10.0 MiB"),
         ("mirrors", "eu-c1"),
+        ("sources", "globalfs import --follow"),
         ("snapshots", "monday"),
         ("mounts", "mnt/us pid"),
         ("placements", "eu → ap"),

@@ -10,12 +10,14 @@
 mod check;
 pub mod contacts;
 pub mod denied;
+pub mod dependencies;
 mod error;
 mod file;
 mod follow;
 pub mod home;
 pub mod live;
 pub mod roster;
+pub mod sources;
 pub mod template;
 pub mod tenant;
 #[cfg(test)]
@@ -105,7 +107,7 @@ pub struct Cluster {
     /// The rules of `place auto`; only the topology has them.
     pub rules: Vec<Rule>,
     /// The buckets from which files were imported, by name; only the topology has them.
-    pub sources: BTreeMap<String, topology::SourceEntry>,
+    pub sources: BTreeMap<String, sources::SourceEntry>,
     /// The initial attributes of the root directory.
     pub volume: Volume,
     /// Directory of certificates and keys, absolute.

@@ -13,7 +13,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
-use metadata::wire::sources::SourceState;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use metadata::wire::validate::TOPOLOGY_BYTES_MAX;
 use metadata::wire::values;
@@ -24,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
 use super::roster::{Kind, Roster};
+use super::sources::SourceEntry;
 use super::{Access, Cluster, Follow, Group, Node, Placement, Region, Rule, Volume, located, place_of};
 
 /// The copy in a node's data directory, which the node may need before it can ask the cluster.
@@ -79,16 +79,6 @@ pub struct Topology {
     /// still name it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, SourceEntry>,
-}
-
-/// A *source*: a bucket outside the cluster whose objects were imported as files, without copying them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceEntry {
-    /// The whole bucket. In the topology, a relative path of its keys starts at the directory of `cluster.toml`.
-    pub bucket: BucketConfig,
-    /// How far the source is from its removal, before which its objects are copied into the cluster's own buckets. The
-    /// groups are told of each change.
-    pub state: SourceState,
 }
 
 /// A [`Rule`]. Tenants can read the topology, so it has no path.
@@ -608,7 +598,7 @@ impl Cluster {
                 name.clone(),
                 SourceEntry {
                     bucket: located(&base, entry.bucket.clone()).ok()?,
-                    ..*entry
+                    ..entry.clone()
                 },
             ))
         };

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use super::{ROWS_AT_ONCE, ScanFact, Subject};
 use crate::error::Error;
 use crate::rows::copies::{self, BlobCopies, RegionCopy};
+use crate::rows::sources::Standing;
 use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, history, keys};
 use crate::wire::copies::{Direction, PendingCopy, Policy};
@@ -66,8 +67,12 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
                 return Ok(None);
             };
             let known = copies_of(blob)?;
+            let standing = rows::sources::unadopted(store, blob)?.map(|slice| slice.standing);
+            if matches!(standing, Some(Standing::Exempt | Standing::Gone)) {
+                return Ok(None);
+            }
             // An unadopted slice also keeps copies that no policy wants, because they may be its last.
-            let is_allowed = rows::sources::unadopted(store, blob)?.is_some()
+            let is_allowed = standing.is_some()
                 || known
                     .regions
                     .iter()

@@ -365,6 +365,11 @@ impl GroupRows {
                 return Ok(Some(ScanFact::Unadopted(keys::blob_of(&key[1..]).ok_or_else(corrupt)?)));
             }
             _ if key.starts_with(&keys::SOURCE) => _ = rows::decode::<crate::wire::sources::SourceUse>(key, value)?,
+            _ if key.starts_with(&keys::UNREADABLE) => drop(rows::decode::<crate::wire::types::BlobRef>(key, value)?),
+            _ if key.starts_with(&keys::UNPROTECTED) => _ = rows::decode::<u64>(key, value)?,
+            _ if key == keys::HAS_UNPROTECTED => {}
+            // The directory may have left the group.
+            keys::IMPORT_RECORD => drop(rows::decode::<crate::wire::imports::ImportRecord>(key, value)?),
             keys::BIRTHS => {}
             keys::FILE_TRANSFER => {
                 _ = self

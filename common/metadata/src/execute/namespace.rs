@@ -13,7 +13,8 @@
 //!
 //! Ticks continue the deferred deletes, and four scans. One applies a changed data policy, and the *pruner* drops past
 //! rows that no snapshot shows. The other two build the index of changes, and count history's references to blobs (the
-//! *census*). A beat starts those that are due, and maintains the *catalog* of snapshots.
+//! *census*). A beat starts those that are due, and maintains the *catalog* of snapshots. Ticks also
+//! finish queueing the copies of large imported files.
 
 mod machine;
 
@@ -313,6 +314,7 @@ impl<'s> Namespace<'s> {
             .and_then(|()| self.prune());
         let indexed = drained
             .and_then(|()| self.step_index())
+            .and_then(|()| self.step_protection())
             .and_then(|()| self.step_census());
         self.record_failure(indexed);
     }
@@ -622,7 +624,8 @@ impl<'s> Namespace<'s> {
             FsOp::ReserveNumbers { .. } => self.reserve_numbers(session),
             FsOp::CreateWritten { .. } => self.create_written(now, session, op),
             FsOp::CreateNameless { .. } => self.create_nameless(now, session, op),
-            // Only a publish with new content runs alone; the others are joint.
+            FsOp::Import { change, .. } => self.change_imports(change),
+            // Only a publish with new content, or of an import, runs alone; the others are joint.
             FsOp::Publish(publish) => self.publish_new(now, session, publish),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
@@ -695,7 +698,8 @@ pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Re
     let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
     let is_counting = references::census(store)?.is_some_and(|census| census != Census::Done);
     let has_scan = is_scanning || recorder.position.is_some() || is_indexing || is_counting;
-    Ok(has_scan || crate::execute::ops::can_drain(store, is_locked)?)
+    let has_unprotected = store.get(&keys::HAS_UNPROTECTED)?.is_some();
+    Ok(has_scan || has_unprotected || crate::execute::ops::can_drain(store, is_locked)?)
 }
 
 /// Access to rows, for the families of operations.

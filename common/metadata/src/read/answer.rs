@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::error::Error;
+use crate::read::imports;
 use crate::read::layout::layout;
 use crate::read::viewer::Viewer;
 use crate::rows::history::{self, AsOf};
@@ -19,6 +20,7 @@ use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, Counters, ListingRow, LockRow, copies, keys, moves, subvolume};
 use crate::wire::access::Access;
 use crate::wire::copies::POLICY_XATTR;
+use crate::wire::imports::{FolderId, ITEMS_MAX, RecordKey, RecordedName};
 use crate::wire::op::LockRange;
 use crate::wire::outcome::{Errno, OpError};
 use crate::wire::publish::{PAGE_XATTR_BYTES, PageRequest, SortedEntry};
@@ -127,6 +129,13 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
             crate::wire::copies::TASKS_MAX,
         )?)),
         ReadOp::Sources => Ok(ReadAnswer::Sources(rows::sources::all(store)?)),
+        ReadOp::RecordedNames { dir, folder, names } => reader.recorded_names(*dir, *folder, names),
+        ReadOp::ImportRecords {
+            after,
+            stays_in_directory,
+        } => Ok(imports::records(store, after, *stays_in_directory)?),
+        ReadOp::Unreadable => Ok(imports::unreadable(store)?),
+        ReadOp::Slices { keys, position } => Ok(imports::slices(store, keys, position)?),
         ReadOp::Suspensions => Ok(ReadAnswer::Suspensions(copies::suspensions(store)?.regions)),
         ReadOp::BlobSample { origin, seed } => {
             Ok(ReadAnswer::BlobSample(super::blob_sample::draw(store, *origin, *seed)?))
@@ -356,6 +365,33 @@ impl Reader<'_> {
             end: entries.len() < limit,
             entries,
         })
+    }
+
+    fn recorded_names(&self, dir: InodeId, folder: FolderId, names: &[Bytes]) -> Step<ReadAnswer> {
+        let row = self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
+        if names.len() > ITEMS_MAX {
+            return Err(refused(Errno::Malformed));
+        }
+        if row.attr.has_records_elsewhere() {
+            return Err(refused(Errno::Busy));
+        }
+
+        let mut answers = Vec::with_capacity(names.len());
+        for name in names {
+            let dirent = rows::read::<DirentRow>(self.store, &keys::dirent(dir, name))?.map(|row| row.node);
+            let attr = match dirent {
+                Some(node) => self.attached(node)?,
+                None => None,
+            };
+            let key = RecordKey {
+                dir,
+                folder,
+                name: name.clone(),
+            };
+            let record = rows::read(self.store, &keys::import_record(&key))?;
+            answers.push(RecordedName { dirent, attr, record });
+        }
+        Ok(ReadAnswer::RecordedNames(answers))
     }
 
     fn target(&self, ino: InodeId) -> Step<ReadAnswer> {

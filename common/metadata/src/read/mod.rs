@@ -2,6 +2,7 @@
 
 pub mod answer;
 mod blob_sample;
+mod imports;
 mod layout;
 pub mod leftovers;
 pub mod viewer;

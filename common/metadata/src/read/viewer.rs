@@ -109,6 +109,10 @@ impl TenantReader<'_> {
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Uncovered
             | ReadOp::Sources
+            | ReadOp::RecordedNames { .. }
+            | ReadOp::ImportRecords { .. }
+            | ReadOp::Unreadable
+            | ReadOp::Slices { .. }
             | ReadOp::PendingCopies { .. }
             | ReadOp::Layout { .. }
             | ReadOp::Accounts { .. }

@@ -47,7 +47,7 @@
 //! | 29 | catalog | | [`Catalog`](crate::wire::history::Catalog); in the global group only, as are the next two |
 //! | 2a | snapshot | name | [`Snapshot`](crate::wire::history::Snapshot) |
 //! | 2b | calendar | number of a beat | its moment and time |
-//! | 2c | past row | a key of the kinds 04 to 09, 11 or 3b, the moment of its replacement | the moment of its writing, its value |
+//! | 2c | past row | a key of the kinds 04 to 09, 11, 3b or 3c, the moment of its replacement | the moment of its writing, its value |
 //! | 2d | account | label | [`Account`](crate::wire::subvolume::Account) |
 //! | 2e | ledger | label | [`Ledger`](crate::wire::subvolume::Ledger); in the global group only |
 //! | 2f | correction | | [`Correction`](crate::rows::Correction); present while timestamps are far ahead |
@@ -64,12 +64,16 @@
 //! | 39 | registered | kind of subject, its number | [`Entry`](crate::wire::registry::Entry) |
 //! | 3a | uncovered | ino, directory | [`Uncovered`] |
 //! | 3b | logged file | ino | [`LoggedFile`](crate::wire::compaction::LoggedFile) |
+//! | 3c | record of an import | directory, folder, name | [`ImportRecord`](crate::wire::imports::ImportRecord) |
 //! | 3f 01 | unadopted slice | origin, writer, sequence | [`Unadopted`](crate::rows::sources::Unadopted) |
 //! | 3f 02 | source | name | [`SourceUse`](crate::wire::sources::SourceUse) |
+//! | 3f 03 | unreadable slice | origin, writer, sequence | its descriptor |
+//! | 3f 04 | has unprotected files | | empty; present while there are rows of the next kind |
+//! | 3f 05 | unprotected file | ino | the offset from which its slices may lack their pending copies |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store, so new kinds have two bytes, of which the first is
-//! 3f. The single bytes 3c to 3e are left for rows that updates look for often.
+//! 3f. The single bytes 3d and 3e are left for rows that updates look for often.
 
 use multicast::Moment;
 use multicast::ids::SessionId;
@@ -77,6 +81,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::copies::{Direction, Queue, Uncovered};
+use crate::wire::imports::{FolderId, RecordKey};
 use crate::wire::registry::Subject;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
@@ -88,7 +93,7 @@ pub const FOREIGN_KIND_MIN: u8 = 0x40;
 /// gain nothing.
 #[must_use]
 pub fn is_missed_once(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(DIRENT | UNDECIDED | PAST | NAME)))
+    matches!(key.first(), Some(&(DIRENT | UNDECIDED | PAST | NAME | IMPORT_RECORD)))
 }
 
 /// True for a row that updates look for with each inode, and that few inodes have.
@@ -140,10 +145,41 @@ pub(crate) const FILE_TRANSFER: u8 = 0x37;
 pub(crate) const REGISTERED: u8 = 0x39;
 pub(crate) const UNCOVERED: u8 = 0x3a;
 pub(crate) const LOGGED: u8 = 0x3b;
+pub(crate) const IMPORT_RECORD: u8 = 0x3c;
 /// The first byte of all kinds that have two.
 pub(crate) const EXTENDED: u8 = 0x3f;
 pub(crate) const UNADOPTED: [u8; 2] = [EXTENDED, 0x01];
 pub(crate) const SOURCE: [u8; 2] = [EXTENDED, 0x02];
+pub(crate) const UNREADABLE: [u8; 2] = [EXTENDED, 0x03];
+pub(crate) const HAS_UNPROTECTED: [u8; 2] = [EXTENDED, 0x04];
+pub(crate) const UNPROTECTED: [u8; 2] = [EXTENDED, 0x05];
+
+pub(crate) fn import_record(key: &RecordKey) -> Vec<u8> {
+    [
+        &of_inode(IMPORT_RECORD, key.dir)[..],
+        &key.folder.0.to_be_bytes(),
+        &key.name,
+    ]
+    .concat()
+}
+
+/// The inverse of [`import_record`].
+pub(crate) fn fields_of_import_record(key: &[u8]) -> Result<RecordKey, Error> {
+    Ok(RecordKey {
+        dir: inode_of(key)?,
+        folder: FolderId(field(key, 9)?),
+        name: key[17..].to_vec().into(),
+    })
+}
+
+pub(crate) fn unreadable(blob: BlobId) -> Vec<u8> {
+    let [first, second] = UNREADABLE;
+    [&[first][..], &of_blob(second, blob)].concat()
+}
+
+pub(crate) fn unprotected(ino: InodeId) -> Vec<u8> {
+    [&UNPROTECTED[..], &ino.0.to_be_bytes()].concat()
+}
 
 pub(crate) fn unadopted(blob: BlobId) -> Vec<u8> {
     let [first, second] = UNADOPTED;

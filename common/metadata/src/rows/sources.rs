@@ -18,9 +18,22 @@ pub struct Unadopted {
     pub source: String,
     /// The length of its content, in bytes.
     pub content_len: u32,
-    /// This group no longer refers to the slice, but another may. The slice then counts in [`SourceUse::departed`], and
-    /// not among the slices that are referred to.
-    pub has_departed: bool,
+    /// How it counts.
+    pub standing: Standing,
+}
+
+/// What an unadopted slice is to its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// A file or a past version needs it, and data policies apply to it.
+    Needed,
+    /// This group no longer refers to it, but another may. It counts in [`SourceUse::departed`].
+    Departed,
+    /// As `Needed`, but it was imported with `--no-copies`, and nothing has ended that exemption from data policies.
+    Exempt,
+    /// Only past versions refer to it, and its object is gone. Nothing can be got from the source, so it does not
+    /// count, and no copy is requested.
+    Gone,
 }
 
 pub(crate) fn unadopted(store: &dyn Store, blob: BlobId) -> Result<Option<Unadopted>, Error> {

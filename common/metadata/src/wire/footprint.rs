@@ -305,6 +305,12 @@ impl FsOp {
                 };
                 footprint.touch(GroupId::GLOBAL, key, Mode::Write);
             }
+            FsOp::Import { home, change } => {
+                footprint.0.entry(*home).or_default();
+                if let Some(dir) = change.directory() {
+                    footprint.touch(*home, key_inode(dir.ino), Mode::Add);
+                }
+            }
             FsOp::Access(_) => footprint.touch(GroupId::GLOBAL, key_access(), Mode::Write),
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::Catalog(_) | FsOp::Ledger { .. } => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
@@ -370,6 +376,7 @@ impl ReadOp {
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }
             | ReadOp::Logged { ino }
+            | ReadOp::RecordedNames { dir: ino, .. }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino } => vec![key_inode(*ino)],
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],
@@ -397,6 +404,9 @@ impl ReadOp {
             | ReadOp::Uncovered
             | ReadOp::Suspensions
             | ReadOp::Sources
+            | ReadOp::ImportRecords { .. }
+            | ReadOp::Unreadable
+            | ReadOp::Slices { .. }
             | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }

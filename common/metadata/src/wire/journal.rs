@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
 use crate::wire::moves::names_of;
-use crate::wire::op::{FsOp, NewNode, RenameMode};
+use crate::wire::op::{FsOp, NewNode, RenameMode, WriteAt};
 use crate::wire::outcome::OpError;
 use crate::wire::read::ReadOp;
 use crate::wire::types::{InodeId, NodeRef, TimeNs};
@@ -177,6 +177,7 @@ impl FsOp {
             | FsOp::Unprotect { .. }
             | FsOp::SetInodeData { .. }
             | FsOp::Repair(_)
+            | FsOp::Import { .. }
             | FsOp::StageMove { .. } => {
                 let outline = self.outline();
                 outline
@@ -223,6 +224,11 @@ impl FsOp {
         let home = match self {
             // Whether it fits depends on the other files of the group.
             _ if self.has_tail() => return None,
+            // It may leave an unchanged import, whose next change depends on extents that a mount's copy lacks.
+            FsOp::Write {
+                at: WriteAt::Filling | WriteAt::Claiming,
+                ..
+            } => return None,
             FsOp::Create {
                 node: NewNode::Subvolume { .. } | NewNode::Resharded { .. },
                 ..
@@ -267,6 +273,7 @@ impl ReadOp {
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }
             | ReadOp::Logged { ino }
+            | ReadOp::RecordedNames { dir: ino, .. }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino }
             | ReadOp::Ancestors { dir: ino }
@@ -294,6 +301,9 @@ impl ReadOp {
             | ReadOp::Uncovered
             | ReadOp::Suspensions
             | ReadOp::Sources
+            | ReadOp::ImportRecords { .. }
+            | ReadOp::Unreadable
+            | ReadOp::Slices { .. }
             | ReadOp::PendingCopies { .. } => None,
         }
     }

@@ -11,6 +11,7 @@ pub mod copies;
 pub mod footprint;
 pub mod history;
 pub mod holders;
+pub mod imports;
 pub mod journal;
 pub mod moves;
 pub mod op;

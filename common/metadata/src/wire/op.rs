@@ -22,9 +22,9 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, ENFORCEMENT_LEVEL, HISTORY_LEVEL,
-    IMPORT_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL,
-    QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
-    YIELD_LEVEL,
+    IMPORT_LEVEL, IMPORT_RECORDS_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL,
+    PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL,
+    WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,13 +33,14 @@ use crate::wire::birth::BirthShard;
 use crate::wire::compaction::{Rewrite, Wear};
 use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, PolicyChange};
 use crate::wire::history::{CatalogChange, Retention};
+use crate::wire::imports::ImportChange;
 use crate::wire::journal::Batch;
 use crate::wire::moves::NamedInode;
 use crate::wire::publish::Publish;
 use crate::wire::registry::{Record, RegistryChange};
 use crate::wire::repair::Repair;
 use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
-use crate::wire::types::{BlobRange, BlobRef, Extent, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{BlobRange, BlobRef, Extent, InodeId, NodeRef, Slice, TimeNs};
 
 /// The kind of a new inode, with its kind-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -236,6 +237,12 @@ pub enum WriteAt {
     Offsets,
     /// The changes' offsets count from the end of the file as it is when the update executes (`O_APPEND`).
     End,
+    /// As `Offsets`, for a file that an import or a clone is filling with slices. Unlike any other write, this one does
+    /// not [detach](crate::wire::types::Attr::is_detached) the file.
+    Filling,
+    /// Precedes a program's first write to an import, and has no changes. The file counts as edited from now on, so no
+    /// import replaces it while that write is buffered.
+    Claiming,
 }
 
 /// `rename`'s flags (renameat2(2)).
@@ -659,6 +666,13 @@ pub enum FsOp {
         /// At most [`REWRITES_MAX`](crate::wire::compaction::REWRITES_MAX), with as many ranges in all as one may have.
         rewrites: Vec<Rewrite>,
     },
+    /// Changes the [records of imports](crate::wire::imports), or reports on imported objects.
+    Import {
+        /// The group.
+        home: GroupId,
+        /// The change.
+        change: ImportChange,
+    },
 }
 
 impl FsOp {
@@ -667,6 +681,17 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            FsOp::Import { .. }
+            | FsOp::Write {
+                at: WriteAt::Filling | WriteAt::Claiming,
+                ..
+            }
+            | FsOp::WriteAndSet {
+                at: WriteAt::Filling | WriteAt::Claiming,
+                ..
+            } => IMPORT_RECORDS_LEVEL,
+            FsOp::Publish(publish) if publish.imported().is_some() => IMPORT_RECORDS_LEVEL,
+            _ if self.slices().any(|slice| slice.is_exempt) => IMPORT_RECORDS_LEVEL,
             _ if self.has_slice() => IMPORT_LEVEL,
             FsOp::Policy {
                 change: PolicyChange::Source(_),
@@ -754,13 +779,17 @@ impl FsOp {
     /// True if the update names a slice of an imported object.
     #[must_use]
     pub fn has_slice(&self) -> bool {
-        match self {
-            FsOp::Missing { blobs, .. } => blobs.iter().any(|blob| blob.slice().is_some()),
-            _ => self
-                .changes()
-                .iter()
-                .any(|change| change.blob().is_some_and(|blob| blob.slice().is_some())),
-        }
+        self.slices().next().is_some()
+    }
+
+    /// The slices that the update writes, or reports as missing.
+    fn slices(&self) -> impl Iterator<Item = &Slice> {
+        let missing = match self {
+            FsOp::Missing { blobs, .. } => &blobs[..],
+            _ => &[],
+        };
+        let written = self.changes().iter().filter_map(Change::blob);
+        written.chain(missing).filter_map(BlobRef::slice)
     }
 
     /// True for a write with a [`Change::Tail`] or a [`Change::LogFirst`].

@@ -11,6 +11,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::wire::compaction::Rewrite;
 use crate::wire::op::{EntryChange, FsOp, RenameMode};
+use crate::wire::publish::Published;
 use crate::wire::types::{FileKind, NodeRef};
 
 /// The names and inodes that an update refers to. For the keys that order it, see [`FsOp::destinations`].
@@ -164,21 +165,25 @@ impl FsOp {
             },
             FsOp::Rename { .. } => self.outline_of_rename(),
             FsOp::Publish(publish) => {
-                let change = match (publish.replaced, &publish.file) {
-                    (None, _) => EntryChange::Insert,
-                    (Some(_), Some(_)) => EntryChange::Replace,
-                    (Some(_), None) => EntryChange::Remove,
+                let change = match publish.replaced {
+                    None => EntryChange::Insert,
+                    Some(_) if publish.only_removes() => EntryChange::Remove,
+                    Some(_) => EntryChange::Replace,
                 };
                 Outline {
                     names: smallvec![NamedEntry::new(publish.parent, &publish.name, change, 0)],
                     nodes: publish.nodes().collect(),
-                    is_joint: publish.new_content().is_none(),
+                    is_joint: !publish.file.as_ref().is_some_and(Published::needs_one_group),
                     ..alone
                 }
             }
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => Outline {
                 nodes: smallvec![*node],
                 ..joint()
+            },
+            FsOp::Import { change, .. } => Outline {
+                nodes: change.directory().into_iter().collect(),
+                ..alone
             },
             FsOp::Repair(repair) => Outline {
                 nodes: repair.nodes().collect(),

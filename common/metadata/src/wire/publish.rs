@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::wire::imports::{Imported, ImportedContent};
 use crate::wire::op::{Change, SetAttr};
 use crate::wire::types::{Attr, Dirent, NodeRef};
 
@@ -15,6 +16,10 @@ pub const PAGE_XATTR_BYTES: usize = 512 << 10;
 
 /// The stamped xattr with what S3 knows of a file beyond its attributes, as JSON.
 pub const OBJECT_XATTR: Bytes = Bytes::from_static(b"user.s3.object");
+
+/// The stamped xattr by which imports below level 9 marked an empty file. Its value is the source's name, a slash, and
+/// the key.
+pub const EMPTY_IMPORT_XATTR: Bytes = Bytes::from_static(b"user.globalfs.imported");
 
 /// The most that [`stamp`] adds to a value.
 pub(crate) const STAMP_BYTES_MAX: usize = 55;
@@ -54,6 +59,16 @@ pub enum Published {
     /// A new file in the directory's group. A replaced file must live in that group too: whether a blob may be referred
     /// to depends on rows outside the update's footprint (its declared keys), so several groups could not agree on it.
     New(Box<NewContent>),
+    /// What an import makes of an object.
+    Imported(Box<Imported>),
+}
+
+impl Published {
+    /// True if the update can only execute within the directory's group.
+    #[must_use]
+    pub fn needs_one_group(&self) -> bool {
+        !matches!(self, Published::Nameless(_))
+    }
 }
 
 /// All that a new file consists of.
@@ -107,21 +122,39 @@ impl Publish {
     /// The existing nameless file that gets its first name, if the update publishes such a file.
     #[must_use]
     pub fn nameless(&self) -> Option<NodeRef> {
-        if let Some(Published::Nameless(node)) = self.file {
-            Some(node)
-        } else {
-            None
+        match (&self.file, self.imported_content()) {
+            (Some(Published::Nameless(node)), _) | (_, Some(ImportedContent::Nameless(node))) => Some(*node),
+            _ => None,
         }
     }
 
-    /// The file that the update creates, if it creates one.
+    /// The file or link that the update creates, if it creates one.
     #[must_use]
     pub fn new_content(&self) -> Option<&NewContent> {
-        if let Some(Published::New(content)) = &self.file {
-            Some(content)
-        } else {
-            None
+        match (&self.file, self.imported_content()) {
+            (Some(Published::New(content)), _) => Some(content),
+            (_, Some(ImportedContent::File(content) | ImportedContent::Symlink { content, .. })) => Some(content),
+            _ => None,
         }
+    }
+
+    /// `Some` for the update of an import.
+    #[must_use]
+    pub fn imported(&self) -> Option<&Imported> {
+        match &self.file {
+            Some(Published::Imported(imported)) => Some(imported),
+            _ => None,
+        }
+    }
+
+    fn imported_content(&self) -> Option<&ImportedContent> {
+        self.imported().map(|imported| &imported.content)
+    }
+
+    /// True if the name stands for nothing afterwards.
+    #[must_use]
+    pub fn only_removes(&self) -> bool {
+        self.nameless().is_none() && self.new_content().is_none()
     }
 }
 

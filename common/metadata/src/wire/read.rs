@@ -21,13 +21,14 @@ use crate::wire::compaction::Layout;
 use crate::wire::copies::{BlobSample, CopyStatus, Direction, PendingCopy, Places, Queue, Uncovered};
 use crate::wire::footprint::key_inode;
 use crate::wire::history::{Bookmark, HistoryStatus, Snapshot, TouchedPage};
+use crate::wire::imports::{FolderId, ImportRecord, RecordKey, RecordedName};
 use crate::wire::op::{LockKind, LockRange};
 use crate::wire::outcome::OpError;
 use crate::wire::publish::{PageRequest, SortedEntry};
 use crate::wire::registry::{RegistryPage, Subject};
 use crate::wire::subvolume::{Account, Label, SubvolumeStatus};
 use crate::wire::suspension::Suspensions;
-use crate::wire::types::{Attr, Content, Dirent, InodeId};
+use crate::wire::types::{Attr, BlobRef, Content, Dirent, InodeId};
 
 /// A read, sent to a replica of the group that holds the inode in its first field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,6 +226,32 @@ pub enum ReadOp {
     },
     /// What the group knows of the sources of imports. Needs level 8.
     Sources,
+    /// Names of a directory with their [records](crate::wire::imports); `Busy` until those are gathered. The attributes
+    /// must not be cached. Needs level 9, as do the next three.
+    RecordedNames {
+        /// The directory.
+        dir: InodeId,
+        /// The folder that it shows.
+        folder: FolderId,
+        /// At most [`ITEMS_MAX`](crate::wire::imports::ITEMS_MAX).
+        names: Vec<Bytes>,
+    },
+    /// A page of the group's records of imports, also of directories that have left it.
+    ImportRecords {
+        /// The records follow this key.
+        after: RecordKey,
+        /// They are all of that key's directory.
+        stays_in_directory: bool,
+    },
+    /// The first slices that files refer to, and whose objects were reported as gone.
+    Unreadable,
+    /// A step of the search for the slices of some objects, copied or not, in files and their past versions.
+    Slices {
+        /// The [hashes](crate::wire::imports::hash_of_key) of the objects' keys, ascending.
+        keys: Vec<u64>,
+        /// From the previous step; empty for the first.
+        position: Bytes,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -372,6 +399,19 @@ pub enum ReadAnswer {
     Logged(Option<crate::wire::compaction::LoggedFile>),
     /// To `Sources`, by name.
     Sources(Vec<(String, crate::wire::sources::SourceUse)>),
+    /// To `RecordedNames`, in its order.
+    RecordedNames(Vec<RecordedName>),
+    /// To `ImportRecords`, by key; empty at the end.
+    ImportRecords(Vec<(RecordKey, ImportRecord)>),
+    /// To `Unreadable`.
+    Unreadable(Vec<BlobRef>),
+    /// To `Slices`.
+    Slices {
+        /// A slice may be repeated.
+        slices: Vec<BlobRef>,
+        /// Where the next step begins; `None` at the end.
+        next: Option<Bytes>,
+    },
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -416,6 +456,7 @@ impl ReadAnswer {
             }
             ReadAnswer::Lookup(_)
             | ReadAnswer::Sorted { .. }
+            | ReadAnswer::RecordedNames(_)
             | ReadAnswer::Attr(_)
             | ReadAnswer::Target(_)
             | ReadAnswer::Content { .. }
@@ -442,6 +483,9 @@ impl ReadAnswer {
             | ReadAnswer::Uncovered(_)
             | ReadAnswer::Suspensions(_)
             | ReadAnswer::Sources(_)
+            | ReadAnswer::ImportRecords(_)
+            | ReadAnswer::Unreadable(_)
+            | ReadAnswer::Slices { .. }
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -468,6 +512,13 @@ impl ReadAnswer {
             ReadAnswer::Sorted { entries, .. } => {
                 for entry in entries {
                     hide(&entry.dirent, &mut entry.attr);
+                }
+            }
+            ReadAnswer::RecordedNames(names) => {
+                for name in names {
+                    if let Some(dirent) = &name.dirent {
+                        hide(dirent, &mut name.attr);
+                    }
                 }
             }
             ReadAnswer::Lookup(None)
@@ -497,6 +548,9 @@ impl ReadAnswer {
             | ReadAnswer::Uncovered(_)
             | ReadAnswer::Suspensions(_)
             | ReadAnswer::Sources(_)
+            | ReadAnswer::ImportRecords(_)
+            | ReadAnswer::Unreadable(_)
+            | ReadAnswer::Slices { .. }
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

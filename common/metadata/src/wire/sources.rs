@@ -44,12 +44,12 @@ pub struct SourceUse {
     pub state: SourceState,
     /// The epoch and version of the topology in the latest `SourceChange`.
     pub topology: (u64, u64),
-    /// The unadopted slices that files or their past versions refer to.
+    /// The unadopted slices that files or their past versions refer to, except past ones whose objects are gone.
     pub slices: u64,
     /// The bytes of their contents.
     pub bytes: u64,
     /// The unadopted slices that this group no longer refers to, but another may. They count until the collector of
-    /// unused blobs has settled them. Otherwise a file that moves while the groups are asked could be counted by none.
+    /// unused blobs has settled them. Below level 9 they keep the source from being removed.
     pub departed: u64,
 }
 
@@ -57,6 +57,6 @@ impl SourceUse {
     /// True while the group cannot do without the source.
     #[must_use]
     pub fn is_needed(&self) -> bool {
-        self.slices > 0 || self.departed > 0
+        self.slices > 0
     }
 }

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-pub use blob::{BlobId, BlobKind, BlobRef, CONTENT_BYTES_MAX as BLOB_BYTES_MAX, Slice, SourceObject};
+pub use blob::{BlobId, BlobKind, BlobRef, CONTENT_BYTES_MAX as BLOB_BYTES_MAX, Slice, SourceObject, Tag};
 use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
@@ -134,7 +134,7 @@ pub struct Attr {
     pub xattrs: u32,
 }
 
-/// Flag in [`Attr::rdev`] of a non-device, as are the next four: `atime` is in the next era, 2^64 ns later.
+/// Flag in [`Attr::rdev`] of a non-device, as are the next seven: `atime` is in the next era, 2^64 ns later.
 const ACCESSED_NEXT: u32 = 1;
 /// `mtime` is in the next era.
 const MODIFIED_NEXT: u32 = 2;
@@ -144,6 +144,14 @@ const WAITS_FOR_COPIES: u32 = 4;
 const SUBVOLUME_ROOT: u32 = 8;
 /// The directory cannot be removed. A subvolume's root has this flag until `FsOp::Unprotect` clears it.
 const PROTECTED: u32 = 16;
+/// The file has slices of an imported object, but is no unchanged import.
+const DETACHED: u32 = 32;
+/// The directory has or had [records of imports](crate::wire::imports).
+const HAS_RECORDS: u32 = 64;
+/// An import has replaced or removed the file. Only directories have records, so the two share a bit.
+const DISPLACED: u32 = HAS_RECORDS;
+/// The directory has moved, and other groups may have some of those records.
+const HAS_RECORDS_ELSEWHERE: u32 = 128;
 /// Marks a directory's [`Attr::data_version`] as provisional. No real count of changes reaches this bit.
 const PROVISIONAL: u64 = 1 << 62;
 /// The label lies above the flags in `rdev`. Devices have it in [`Attr::data_version`], which they do not use
@@ -224,6 +232,53 @@ impl Attr {
     #[must_use]
     pub fn waits_for_copies(&self) -> bool {
         !self.is_device() && self.rdev & WAITS_FOR_COPIES != 0
+    }
+
+    /// True for a file that was imported and then changed, renamed or linked, or that was copied from such a file. Its
+    /// group has the cluster's buckets take its slices, and `fsync` waits for that.
+    #[must_use]
+    pub fn is_detached(&self) -> bool {
+        self.kind == FileKind::File && self.rdev & DETACHED != 0
+    }
+
+    /// Sets the flag behind `is_detached`. Only for files.
+    pub(crate) fn mark_detached(&mut self) {
+        self.rdev |= DETACHED;
+    }
+
+    pub(crate) fn is_displaced(&self) -> bool {
+        self.kind == FileKind::File && self.rdev & DISPLACED != 0
+    }
+
+    /// Sets the flag behind `is_displaced`.
+    pub(crate) fn mark_displaced(&mut self) {
+        if self.kind == FileKind::File {
+            self.rdev |= DISPLACED;
+        }
+    }
+
+    /// True for a directory that has or had [records of imports](crate::wire::imports).
+    #[must_use]
+    pub fn has_records(&self) -> bool {
+        self.kind == FileKind::Directory && self.rdev & HAS_RECORDS != 0
+    }
+
+    /// Sets the flag behind `has_records`. Only for directories.
+    pub(crate) fn mark_recorded(&mut self) {
+        self.rdev |= HAS_RECORDS;
+    }
+
+    pub(crate) fn has_records_elsewhere(&self) -> bool {
+        self.kind == FileKind::Directory && self.rdev & HAS_RECORDS_ELSEWHERE != 0
+    }
+
+    /// Sets the flag behind `has_records_elsewhere`. Only for directories.
+    pub(crate) fn set_records_elsewhere(&mut self, are_elsewhere: bool) {
+        if are_elsewhere {
+            self.rdev |= HAS_RECORDS_ELSEWHERE;
+        } else {
+            self.rdev &= !HAS_RECORDS_ELSEWHERE;
+        }
     }
 
     /// The cookie that a directory last gave to a new name. Each insertion takes one; the version is the sum of

@@ -9,13 +9,14 @@ use crate::wire::birth::Birth;
 use crate::wire::compaction::{MovedRange, RANGES_MAX, REWRITES_MAX, Rewrite};
 use crate::wire::copies::{PolicyChange, REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
+use crate::wire::imports::{ITEMS_MAX, ImportChange, ImportedContent};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::wire::moves;
 use crate::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::wire::outcome::Errno;
-use crate::wire::publish::{FinalAttributes, Publish, STAMP_BYTES_MAX};
+use crate::wire::publish::{FinalAttributes, Publish, Published, STAMP_BYTES_MAX};
 use crate::wire::types::{
-    BlobRef, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX, SourceObject,
+    BlobRef, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX, SourceObject, Tag,
 };
 
 /// Most changes of one write.
@@ -98,6 +99,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             _ => Ok(()),
         },
         FsOp::Publish(op) => publish(op),
+        FsOp::Import { home, change } => import_change(*home, change),
         FsOp::SetAttr { set, .. } => match set.size {
             Some(size) if size > FILE_BYTES_MAX => Err(Errno::FileTooBig),
             _ => Ok(()),
@@ -347,14 +349,26 @@ fn publish(publish: &Publish) -> Result<(), Errno> {
         return Err(Errno::IsDirectory);
     }
     let replaced = publish.replaced.map(|replaced| replaced.node);
+    let needs_one_group = publish.file.as_ref().is_some_and(Published::needs_one_group);
+    let is_spread = publish.nodes().any(|node| node.home != publish.parent.home);
+    if needs_one_group && is_spread {
+        return Err(Errno::Malformed);
+    }
+    if let Some(imported) = publish.imported() {
+        version_of_object(&imported.source, &imported.tag)?;
+        if let ImportedContent::Symlink { target, content } = &imported.content {
+            new_node(&NewNode::Symlink { target: target.clone() })?;
+            if !content.changes.is_empty() {
+                return Err(Errno::Malformed);
+            }
+        }
+    }
+
     let Some(new) = publish.new_content() else {
         // The update must change something: it cannot remove no file, or replace a file with itself.
         let is_idle = publish.nameless().map(|node| node.ino) == replaced.map(|node| node.ino);
         return if is_idle { Err(Errno::Malformed) } else { Ok(()) };
     };
-    if replaced.is_some_and(|node| node.home != publish.parent.home) {
-        return Err(Errno::Malformed);
-    }
     let FinalAttributes { set, xattrs, stamped } = &new.attributes;
     if set.size.is_some_and(|size| size > FILE_BYTES_MAX) {
         return Err(Errno::FileTooBig);
@@ -365,6 +379,37 @@ fn publish(publish: &Publish) -> Result<(), Errno> {
         .iter()
         .try_for_each(|(name, value)| xattr(name, STAMP_BYTES_MAX + value.len()))?;
     content(&new.changes)
+}
+
+fn import_change(home: GroupId, change: &ImportChange) -> Result<(), Errno> {
+    if let Some(dir) = change.directory() {
+        directory(dir)?;
+        if dir.home != home {
+            return Err(Errno::Malformed);
+        }
+    }
+    let is_valid = match change {
+        ImportChange::Record { dir, records } => {
+            for (key, record) in records {
+                entry_name(&key.name)?;
+                version_of_object(&record.source, &record.tag)?;
+            }
+            records.len() <= ITEMS_MAX && records.iter().all(|(key, _)| key.dir == dir.ino)
+        }
+        ImportChange::Forget(keys) => keys.len() <= ITEMS_MAX,
+        ImportChange::Gathered(_) => true,
+        ImportChange::Gone(blobs) => blobs.len() <= ITEMS_MAX && blobs.iter().all(BlobRef::is_valid),
+        ImportChange::Returned(blobs) => blobs.len() <= ITEMS_MAX,
+    };
+    if is_valid { Ok(()) } else { Err(Errno::Malformed) }
+}
+
+fn version_of_object(source: &str, tag: &Tag) -> Result<(), Errno> {
+    if source.len() <= SourceObject::SOURCE_BYTES_MAX && tag.len_bytes() <= Tag::BYTES_MAX {
+        Ok(())
+    } else {
+        Err(Errno::Malformed)
+    }
 }
 
 fn xattr(name: &[u8], value_bytes: usize) -> Result<(), Errno> {

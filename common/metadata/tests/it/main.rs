@@ -7,6 +7,7 @@ mod copies;
 mod families;
 mod history;
 mod holders;
+mod imports;
 mod journal;
 mod large_files;
 mod model;

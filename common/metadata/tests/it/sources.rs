@@ -9,24 +9,31 @@ use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::sources::{SourceChange, SourceState, SourceUse};
-use metadata::wire::types::{BlobId, BlobRef, Content, NodeRef, Slice, SourceObject};
+use metadata::wire::types::{BlobId, BlobRef, Content, NodeRef, Slice, SourceObject, Tag};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::support::{Cluster, ROOT, name};
 
-const S: SessionId = SessionId(7);
-const HERE: GroupId = GroupId(0);
-const THERE: GroupId = GroupId(1);
+pub const S: SessionId = SessionId(7);
+pub const HERE: GroupId = GroupId(0);
+pub const THERE: GroupId = GroupId(1);
 const SIZE: u64 = 1000;
 
 fn slice(sequence: u64) -> BlobRef {
     let object = SourceObject {
         source: "lake".into(),
         key: "key".into(),
-        etag: "1".into(),
+        tag: Tag::new("1", None).unwrap(),
         size: SIZE,
     };
-    BlobRef::of_slice(BlobId::new(0, 5, sequence), Slice { object, offset: 0 })
+    BlobRef::of_slice(
+        BlobId::new(0, 5, sequence),
+        Slice {
+            object,
+            offset: 0,
+            is_exempt: false,
+        },
+    )
 }
 
 fn refer(cluster: &mut Cluster, file: NodeRef, blob: BlobRef, fresh: bool) -> Outcome {
@@ -51,7 +58,7 @@ fn with_import() -> (Cluster, NodeRef) {
     (cluster, file)
 }
 
-fn set_state(cluster: &mut Cluster, home: GroupId, state: SourceState, version: u64) -> Outcome {
+pub fn set_state(cluster: &mut Cluster, home: GroupId, state: SourceState, version: u64) -> Outcome {
     let change = PolicyChange::Source(SourceChange {
         source: "lake".into(),
         state,
@@ -60,14 +67,14 @@ fn set_state(cluster: &mut Cluster, home: GroupId, state: SourceState, version: 
     cluster.submit(S, &FsOp::Policy { home, change })
 }
 
-fn used(cluster: &Cluster, group: GroupId) -> SourceUse {
+pub fn used(cluster: &Cluster, group: GroupId) -> SourceUse {
     let Ok(ReadAnswer::Sources(mut all)) = cluster.read(group, &ReadOp::Sources) else {
         panic!()
     };
     all.pop().map(|(_, used)| used).unwrap_or_default()
 }
 
-fn set_policy(cluster: &mut Cluster, home: GroupId, regions: &[u16]) {
+pub fn set_policy(cluster: &mut Cluster, home: GroupId, regions: &[u16]) {
     let expected = copies::status(&cluster.stores[&home])
         .unwrap()
         .policy
@@ -95,12 +102,12 @@ fn stored(cluster: &Cluster, group: GroupId) -> Vec<u16> {
     places.remove(0).unwrap().stored
 }
 
-fn adopt(cluster: &mut Cluster, home: GroupId, failure: Option<&str>) -> usize {
+pub fn adopt(cluster: &mut Cluster, home: GroupId, failure: Option<&str>) -> usize {
     copy(cluster, home, 0, failure)
 }
 
 /// A replicator makes all copies that are pending for a region, or fails in them. Returns their number.
-fn copy(cluster: &mut Cluster, home: GroupId, target: u16, failure: Option<&str>) -> usize {
+pub fn copy(cluster: &mut Cluster, home: GroupId, target: u16, failure: Option<&str>) -> usize {
     let direction = Direction { target, origin: 0 };
     let claim = Some(Claim {
         bytes_max: 1 << 20,

@@ -22,6 +22,9 @@ use metadata::wire::copies::{
 use metadata::wire::history::{
     Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot, Touched, TouchedPage,
 };
+use metadata::wire::imports::{
+    FolderId, ImportChange, ImportRecord, Imported, ImportedContent, RecordKey, RecordedName, hash_of_key,
+};
 use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{
@@ -37,7 +40,9 @@ use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{
     Account, Amount, Label, Ledger, LedgerChange, Quota, ShareChange, SubvolumeStatus, Terms, Totals,
 };
-use metadata::wire::types::{Attr, BlobId, BlobRange, BlobRef, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{
+    Attr, BlobId, BlobRange, BlobRef, Content, Extent, FileKind, InodeId, NodeRef, Slice, SourceObject, Tag, TimeNs,
+};
 use metadata::wire::values::Source;
 use metadata::wire::writers::{Site, Writers};
 use multicast::Moment;
@@ -1409,6 +1414,123 @@ fn enforcement_formats() -> Vec<u8> {
     postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
 }
 
+/// The updates, reads and answers of imports, and the hashes that are stored or compared.
+fn import_formats() -> Vec<Bytes> {
+    let tag = Tag::new("etag", Some("id")).unwrap();
+    let object = SourceObject {
+        source: "lake".into(),
+        key: "in/a".into(),
+        tag: tag.clone(),
+        size: 300,
+    };
+    let slices = Vec::from_iter([false, true].map(|is_exempt| {
+        let slice = Slice {
+            object: object.clone(),
+            offset: 0,
+            is_exempt,
+        };
+        BlobRef::of_slice(BlobId::new(1, 2, 3), slice)
+    }));
+    let folder = FolderId::above("s3://lake", "in/a");
+    let key = RecordKey {
+        dir: ROOT.ino,
+        folder,
+        name: name("a"),
+    };
+    let record = ImportRecord {
+        time: Some(TimeNs(300)),
+        ..ImportRecord::new("lake", tag.clone(), &attr())
+    };
+    let records = vec![(key.clone(), record.clone())];
+
+    let mut ops = vec![FsOp::Write {
+        node: node(3),
+        at: WriteAt::Filling,
+        changes: Vec::new(),
+        size_min: 0,
+        mtime: None,
+        kill_privileges: false,
+    }];
+    for content in [
+        ImportedContent::File(NewContent::default()),
+        ImportedContent::Nameless(node(3)),
+        ImportedContent::Symlink {
+            target: name("b"),
+            content: NewContent::default(),
+        },
+        ImportedContent::Nothing,
+    ] {
+        let imported = Imported {
+            source: "lake".into(),
+            folder,
+            tag: tag.clone(),
+            brings_back: true,
+            content,
+        };
+        ops.push(FsOp::Publish(Publish {
+            parent: ROOT,
+            name: name("a"),
+            replaced: None,
+            file: Some(Published::Imported(Box::new(imported))),
+        }));
+    }
+    for change in [
+        ImportChange::Record {
+            dir: ROOT,
+            records: records.clone(),
+        },
+        ImportChange::Forget(vec![key.clone()]),
+        ImportChange::Gathered(ROOT),
+        ImportChange::Gone(slices.clone()),
+        ImportChange::Returned(vec![slices[0].id]),
+    ] {
+        ops.push(FsOp::Import {
+            home: ROOT.home,
+            change,
+        });
+    }
+    let mut formats = Vec::new();
+    for op in ops {
+        assert_eq!(decode_op(&encode_op(&op)).unwrap(), op);
+        formats.push(encode_op(&op));
+    }
+
+    let reads = [
+        ReadOp::RecordedNames {
+            dir: ROOT.ino,
+            folder,
+            names: vec![name("a")],
+        },
+        ReadOp::ImportRecords {
+            after: key,
+            stays_in_directory: true,
+        },
+        ReadOp::Unreadable,
+        ReadOp::Slices {
+            keys: vec![hash_of_key("in/a")],
+            position: name("p"),
+        },
+    ];
+    let recorded = RecordedName {
+        dirent: Some(node(3)),
+        attr: Some(Box::new(attr())),
+        record: Some(record),
+    };
+    let answers = [
+        ReadAnswer::RecordedNames(vec![recorded]),
+        ReadAnswer::ImportRecords(records),
+        ReadAnswer::Unreadable(slices.clone()),
+        ReadAnswer::Slices {
+            slices,
+            next: Some(name("p")),
+        },
+    ];
+    formats.push(postcard::to_allocvec(&reads).unwrap().into());
+    formats.push(postcard::to_allocvec(&answers).unwrap().into());
+    formats.push(postcard::to_allocvec(&WriteAt::Claiming).unwrap().into());
+    formats
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -1675,6 +1797,9 @@ fn golden() -> String {
         level: Level(9),
     };
     writeln!(text, "forced level {}", hex(&postcard::to_allocvec(&forced).unwrap())).unwrap();
+    for bytes in import_formats() {
+        writeln!(text, "import {}", hex(&bytes)).unwrap();
+    }
     text
 }
 

@@ -10,6 +10,7 @@ mod newest;
 mod orphans;
 mod prefetch;
 pub(super) mod publish;
+mod records;
 mod removals;
 mod sorted;
 mod units;
@@ -31,6 +32,7 @@ pub use dirs::Directory;
 pub(super) use dirs::PAGE_ENTRIES;
 pub use entries::{CreateOutcome, NewEntry};
 pub use publish::Condition;
+pub use records::Recorded;
 pub use sorted::Named;
 pub(crate) use units::UnitRule;
 

@@ -109,7 +109,8 @@ impl Names<'_> {
             // One update cannot create the file if the old one is in another group, or if the group has refused the
             // content.
             let is_apart = target.is_some_and(|node| node.home != parent.home);
-            if matches!(file, Some(Published::New(_))) && (is_apart || facts.attr_refused || facts.blob_gone.is_some())
+            if file.as_ref().is_some_and(Published::needs_one_group)
+                && (is_apart || facts.attr_refused || facts.blob_gone.is_some())
             {
                 return Ok(Publication::NeedsNameless);
             }
@@ -120,13 +121,14 @@ impl Names<'_> {
                 data_version,
                 keep_open,
             });
-            let op = FsOp::Publish(Publish {
+            let publish = Publish {
                 parent,
                 name: name.clone(),
                 replaced,
                 file: file.clone(),
-            });
-            let (attr, old, directories) = match self.fs.volume.update(op).await {
+            };
+            let was_nameless = publish.nameless().is_some();
+            let (attr, old, directories) = match self.fs.volume.update(FsOp::Publish(publish)).await {
                 Ok(Ok(Done::Renamed {
                     attr,
                     target,
@@ -150,7 +152,7 @@ impl Names<'_> {
             if let Some(old) = old {
                 self.track_orphan(&old, keep_open);
             }
-            if let Some(Published::Nameless(_)) = file {
+            if was_nameless {
                 self.fs
                     .trees()
                     .confirm_arrival(attr.node(), None, parent, &directories)

@@ -40,7 +40,7 @@ const LONG_PIECE_BYTES: u64 = 256 << 10;
 const MAPS_MAX: u32 = 4;
 /// Extra time for the blob store, which gives up at the deadline itself, with a more precise error.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
-/// After a slow fetch has failed, reads of that blob fail at once for this long.
+/// After a slow fetch or that of an imported object has failed, reads of that blob fail at once for this long.
 const MISSED_FOR: Duration = Duration::from_secs(1);
 
 /// How much of a blob is fetched for a read.
@@ -81,7 +81,7 @@ impl<'a> Reads<'a> {
     pub async fn read(self, node: NodeRef, offset: u64, size: u32) -> FsResult<Bytes> {
         let file = self.fs.table.file(node.ino);
         let to = offset.saturating_add(u64::from(size));
-        let (mut refused, began) = (Errno::EIO, Instant::now());
+        let began = Instant::now();
         // Only the first attempt may use the cached map.
         for fresh in 0..MAPS_MAX {
             let mut overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
@@ -127,11 +127,15 @@ impl<'a> Reads<'a> {
                 Ok(bytes) => return Ok(bytes),
                 // The store gives up before the deadline if another try would not end in time.
                 Err(errno) if began.elapsed() >= self.fs.deadline / 2 => return Err(errno),
+                Err(errno) if fresh + 1 == MAPS_MAX => {
+                    Box::pin(self.report_gone(&map, offset, end)).await;
+                    return Err(errno);
+                }
                 // The blob may be gone because others have replaced it: then the map has changed, too.
-                Err(errno) => refused = errno,
+                Err(_) => {}
             }
         }
-        Err(refused)
+        Err(Errno::EIO)
     }
 
     /// How much of a range to read at once, so that long pieces are neither cut nor copied.
@@ -236,7 +240,9 @@ impl<'a> Reads<'a> {
             return self.piece(whole, access).await;
         }
         let mut buffer = vec![0; (to - from) as usize];
-        let pieces: Vec<Piece> = map.pieces(from, to.min(map.attr.size)).collect();
+        // What this mount has overwritten is not fetched: it may be an imported object that is gone.
+        let mut pieces: Vec<Piece> = map.pieces(from, to.min(map.attr.size)).collect();
+        pieces.retain(|piece| !overlay.parts.iter().any(|part| part.covers(piece.offset..piece.end())));
         let fetch = |piece: Piece| async move { Ok::<_, Errno>((piece.offset, self.piece(piece, access).await?)) };
         let mut fetched = futures::stream::iter(pieces)
             .map(fetch)
@@ -348,7 +354,8 @@ impl<'a> Reads<'a> {
                 Error::Posix(Errno::ETIMEDOUT)
             }
         };
-        if since.elapsed() >= self.fs.deadline / 2 {
+        // A source's refusal is final, and each further request may be billed.
+        if since.elapsed() >= self.fs.deadline / 2 || range.blob.slice().is_some() {
             self.state.missed.note(range.blob.id, &error);
         }
         Err(error)
@@ -397,6 +404,11 @@ impl FailedFetches {
             .get(&blob)
             .filter(|(when, _)| when.elapsed() < MISSED_FOR)
             .map(|(_, error)| error.clone())
+    }
+
+    /// Whether the blob has just failed as a slice whose object is gone.
+    pub(super) fn is_object_gone(&self, blob: BlobId) -> bool {
+        matches!(self.0.lock().get(&blob), Some((_, Error::Data(error))) if error.is_object_gone())
     }
 
     fn note(&self, blob: BlobId, error: &Error) {

@@ -2,6 +2,7 @@
 
 mod ahead;
 pub(super) mod content;
+mod gone;
 mod warmup;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ pub struct Reads<'a> {
 /// The state of [`Reads`], which no other part can reach.
 pub(super) struct State {
     missed: content::FailedFetches,
+    unreadable: gone::UnreadableSlices,
     /// `None` if the mount does not prefetch for directories.
     scans: Option<ahead::Scans>,
     /// Limits read-ahead at the start of files after programs have read only the headers of several.
@@ -29,6 +31,7 @@ impl State {
     pub(super) fn new(config: &ClientConfig) -> State {
         State {
             missed: content::FailedFetches::default(),
+            unreadable: gone::UnreadableSlices::default(),
             scans: config.settings.prefetch.then(ahead::Scans::new),
             guesses: Default::default(),
         }

@@ -46,6 +46,9 @@ impl Writes<'_> {
         if !write.append && end > FILE_BYTES_MAX || write.append && write.bytes.len() > APPENDS_MAX {
             return Err(Errno::EFBIG);
         }
+        if self.may_be_import(file) {
+            return Ok(WriteOutcome::FlushFirst);
+        }
         // Set if the write is made under a file lock. Once that lock has expired, its writes must not be committed.
         let fence = fencing::current();
         let written = self.with_state(file, |state| {
@@ -102,6 +105,9 @@ impl Writes<'_> {
     /// Waits until the write is accepted. If the future is dropped earlier, nothing was written.
     pub async fn write_once_possible(self, file: &Arc<OpenFile>, write: Write<'_>) -> FsResult<WriteOutcome> {
         loop {
+            if self.may_be_import(file) {
+                Box::pin(self.claim(file)).await?;
+            }
             let taken = self.write(file, write)?;
             if taken != WriteOutcome::FlushFirst {
                 return Ok(taken);

@@ -84,6 +84,15 @@ pub enum Overlay {
 }
 
 impl Overlay {
+    /// Whether it has all bytes of a range of the file.
+    #[must_use]
+    pub fn covers(&self, range: std::ops::Range<u64>) -> bool {
+        match self {
+            Overlay::Bytes(offset, bytes) => *offset <= range.start && range.end <= offset + bytes.len() as u64,
+            Overlay::Blob(offset, len, _) => *offset <= range.start && range.end <= offset + len,
+        }
+    }
+
     /// The part before file offset `end`.
     #[must_use]
     pub fn before(self, end: u64) -> Option<Overlay> {

@@ -407,7 +407,13 @@ impl Writes<'_> {
 
     /// Makes and reports the copies of committed blobs that a region lacks. Never returns `Ok(false)`, by which
     /// `enough` would exempt the region.
-    async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[BlobRef], target: Region) -> Result<bool> {
+    pub(super) async fn copy_late(
+        self,
+        store: &BlobStore,
+        home: GroupId,
+        blobs: &[BlobRef],
+        target: Region,
+    ) -> Result<bool> {
         let unknown = || {
             Error::Config(format!(
                 "{target} of a file's policy is not usable: see `globalfs data list`"
@@ -527,6 +533,10 @@ pub struct Unsynced {
     listed_below: u64,
     /// Some of the updates are those of the mount's previous process, so their blobs are unknown.
     is_inherited: bool,
+    /// The number of committed updates that have shared slices of imported objects.
+    pub(super) slice_shares: u64,
+    /// That number before the last wait that has found the file detached, and all its slices in buckets.
+    pub(super) settled_slice_shares: Option<u64>,
     /// Tells the mount's next process whether any update is unsynced.
     records: RecordList,
 }
@@ -542,6 +552,8 @@ impl Unsynced {
             early,
             listed_below: 0,
             is_inherited: false,
+            slice_shares: 0,
+            settled_slice_shares: None,
             records,
         }
     }
@@ -565,6 +577,7 @@ impl Unsynced {
 
     /// Records a successful update, if its file waits for other regions.
     pub(super) fn note(&mut self, op: &FsOp, done: &Done) {
+        self.slice_shares += u64::from(op.has_slice());
         if !done.inodes().any(|attr| attr.waits_for_copies()) {
             return;
         }
@@ -574,6 +587,10 @@ impl Unsynced {
             Change::Blob { source, .. } => Some((source.blob.clone(), self.early.holders(&source.blob))),
             _ => None,
         }));
+    }
+
+    pub(super) fn has_own_bytes(&self) -> bool {
+        self.settled_slice_shares == Some(self.slice_shares)
     }
 
     pub(in crate::fs) fn is_any(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Those changes are buffered data, *drafts* (new files that only this mount knows so far) and, with
 //! `durability=fsync`, the entries of *journals*. Under a data policy with `sync`, fsync also waits for the copies in
-//! other regions.
+//! other regions. In a file that was imported, it waits until the cluster has [the imported bytes](super::detached).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -82,7 +82,10 @@ impl<'a> Writes<'a> {
 
     /// False if fsync(2) of the file has nothing to commit or to report.
     pub fn needs_sync(self, file: &OpenFile) -> bool {
-        self.state.journaling.is_some() || file.needs_flush() || self.waits_for_copies(file)
+        self.state.journaling.is_some()
+            || file.needs_flush()
+            || self.waits_for_copies(file)
+            || self.may_lack_own_bytes(file)
     }
 
     /// False if fsync(2) of a directory has nothing to commit or to report.
@@ -101,6 +104,7 @@ impl<'a> Writes<'a> {
         self.reported(file, self.fs.losses().report(file.ino, recipient.handle))
             .and(flushed)
             .and(committed)?;
+        Box::pin(self.sync_own_bytes(file)).await?;
 
         let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
         let copied = if waits {

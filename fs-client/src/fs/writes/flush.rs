@@ -542,7 +542,7 @@ impl<'a> Writes<'a> {
             .attr_hint(self.fs.table.home(file.ino), file.ino)
             .map_or(0, |attr| attr.size);
         match delivery.at {
-            WriteAt::Offsets => last.max(known) <= max,
+            WriteAt::Offsets | WriteAt::Filling | WriteAt::Claiming => last.max(known) <= max,
             WriteAt::End => last + known <= max,
         }
     }

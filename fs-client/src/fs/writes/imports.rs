@@ -9,15 +9,27 @@
 
 use bytes::Bytes;
 use client_core::content::Source;
-use metadata::wire::op::{Change, FsOp, WriteAt, XattrCondition};
+use metadata::wire::imports::{FolderId, Imported, ImportedContent};
+use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
 use metadata::wire::publish::{FinalAttributes, NewContent, Published};
-use metadata::wire::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRef, NodeRef, Slice, SourceObject};
+use metadata::wire::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRef, NodeRef, Slice, SourceObject, Tag};
 
 use super::Writes;
 use crate::errno::Errno;
 use crate::fs::names::facts::Facts;
 use crate::fs::names::publish::{Condition, Publication};
 use crate::fs::{FsResult, NewEntry};
+
+/// The name of an object, as its importer has found it.
+#[derive(Clone, Copy, Debug)]
+pub struct ImportedName<'a> {
+    pub parent: &'a Attr,
+    /// The folder of the bucket that `parent` shows.
+    pub folder: FolderId,
+    pub name: &'a Bytes,
+    /// The file that has the name, and that must not change meanwhile.
+    pub old: Option<&'a Attr>,
+}
 
 /// A file that is to show an object.
 #[derive(Debug)]
@@ -26,83 +38,124 @@ pub struct ImportedFile {
     /// The region whose bucket is to *adopt* the slices: to store copies of them, so that the source is no longer
     /// needed.
     pub origin: u16,
-    /// The file's mode and owner.
+    /// The mode and owner of a file that replaces none. If it is a symbolic link, it gets no slices.
     pub entry: NewEntry,
-    pub attributes: FinalAttributes,
+    /// Its modification time.
+    pub set: SetAttr,
+    /// Data policies without `sync` are to leave it alone while it is unchanged.
+    pub is_exempt: bool,
+    /// It may take a name that a user has removed.
+    pub brings_back: bool,
 }
 
 impl Writes<'_> {
-    /// Gives an object a name in `parent`, durably, if `condition` holds.
-    pub async fn import(
-        self,
-        (parent, name): (&Attr, &Bytes),
-        condition: Condition,
-        file: &ImportedFile,
-    ) -> FsResult<()> {
-        let names = self.fs.names();
+    /// Gives an object its name, durably. Fails with `EEXIST` or `ESTALE` if the name is not as it was found.
+    pub async fn import(self, place: ImportedName<'_>, file: &ImportedFile) -> FsResult<()> {
+        let content = NewContent {
+            mode: file.entry.mode,
+            umask: file.entry.umask,
+            uid: file.entry.uid,
+            gid: file.entry.gid,
+            changes: Vec::new(),
+            attributes: FinalAttributes {
+                set: file.set.clone(),
+                ..FinalAttributes::default()
+            },
+        };
         let mut outcome = Publication::NeedsNameless;
-        if file.object.size <= self.bytes_per_update() {
-            let NewEntry {
-                mode, umask, uid, gid, ..
-            } = file.entry;
-            let changes = self.slices(parent, file, 0)?;
-            let content = NewContent {
-                mode,
-                umask,
-                uid,
-                gid,
-                changes,
-                attributes: file.attributes.clone(),
-            };
-            outcome = names
-                .publish(parent.node(), name, condition, Some(Published::New(Box::new(content))))
+        if let NewNode::Symlink { target } = &file.entry.node {
+            let target = target.clone();
+            outcome = self
+                .publish_imported(place, file, ImportedContent::Symlink { target, content })
                 .await?;
-        }
-        if let Publication::NeedsNameless = outcome {
-            outcome = Box::pin(self.import_in_steps((parent, name), condition, file)).await?;
+        } else {
+            if file.object.size <= self.bytes_per_update() {
+                let changes = self.slices(place.parent, file, 0)?;
+                outcome = self
+                    .publish_imported(place, file, ImportedContent::File(NewContent { changes, ..content }))
+                    .await?;
+            }
+            if let Publication::NeedsNameless = outcome {
+                outcome = Box::pin(self.import_in_steps(place, file)).await?;
+            }
         }
 
-        match outcome {
-            Publication::Done(attr) if attr.home != parent.placement => {
-                // The file is not in the group that its directory prescribes, so move it there. A failure is ignored,
-                // because the file also works where it is.
-                let _ = Box::pin(names.move_inode(parent.node(), name, parent.placement)).await;
-                Ok(())
-            }
-            Publication::Done(_) => Ok(()),
-            Publication::Refused(errno) => Err(errno),
-            Publication::NeedsNameless => Err(Errno::EIO),
+        let ImportedName { parent, name, .. } = place;
+        if done(outcome)?.home != parent.placement {
+            // The file is not in the group that its directory prescribes, so move it there. A failure is ignored,
+            // because the file also works where it is.
+            let _ = Box::pin(self.fs.names().move_inode(parent.node(), name, parent.placement)).await;
         }
+        Ok(())
+    }
+
+    /// Removes the file of an object that is gone, with its record. Fails with `ESTALE` if it has changed, and with
+    /// `EPERM` if it has a data policy of its own.
+    pub async fn remove_import(self, place: ImportedName<'_>) -> FsResult<()> {
+        let imported = Imported {
+            source: String::new(),
+            folder: place.folder,
+            tag: Tag::default(),
+            brings_back: false,
+            content: ImportedContent::Nothing,
+        };
+        done(self.publish_in_one_group(place, imported).await?).map(drop)
+    }
+
+    async fn publish_imported(
+        self,
+        place: ImportedName<'_>,
+        file: &ImportedFile,
+        content: ImportedContent,
+    ) -> FsResult<Publication> {
+        let imported = Imported {
+            source: file.object.source.clone(),
+            folder: place.folder,
+            tag: file.object.tag.clone(),
+            brings_back: file.brings_back,
+            content,
+        };
+        self.publish_in_one_group(place, imported).await
+    }
+
+    async fn publish_in_one_group(self, place: ImportedName<'_>, imported: Imported) -> FsResult<Publication> {
+        let ImportedName { parent, name, old, .. } = place;
+        let names = self.fs.names();
+        // Only the directory's group can compare the old file with its record, and pass its rights on.
+        if old.is_some_and(|old| old.home != parent.home) {
+            Box::pin(names.move_inode(parent.node(), name, parent.home)).await?;
+        }
+        let condition = old.map_or(Condition::Absent, Condition::unchanged);
+        names
+            .publish(
+                parent.node(),
+                name,
+                condition,
+                Some(Published::Imported(Box::new(imported))),
+            )
+            .await
     }
 
     /// Fills a nameless file, and then names it.
-    async fn import_in_steps(
-        self,
-        (parent, name): (&Attr, &Bytes),
-        condition: Condition,
-        file: &ImportedFile,
-    ) -> FsResult<Publication> {
-        let nameless = self.fs.names().create_nameless(parent.node(), &file.entry).await?;
-        let attrs = self.fs.attrs();
+    async fn import_in_steps(self, place: ImportedName<'_>, file: &ImportedFile) -> FsResult<Publication> {
+        let nameless = self
+            .fs
+            .names()
+            .create_nameless(place.parent.node(), &file.entry)
+            .await?;
         let node = nameless.attr.node();
         let filled = async {
             for offset in (0..file.object.size).step_by(self.bytes_per_update() as usize) {
-                self.write_slices(node, || self.slices(parent, file, offset)).await?;
+                self.write_slices(node, || self.slices(place.parent, file, offset))
+                    .await?;
             }
-            attrs.send_attr(node, &file.attributes.set).await?;
-            for (name, value) in file.attributes.xattrs_of(&*attrs.attr(node).await?) {
-                attrs.set_xattr(node, name, value, XattrCondition::Any).await?;
-            }
-            Ok(())
+            self.fs.attrs().send_attr(node, &file.set).await
         };
         // `ESTALE` here means that the file has gone with its session. That must not look like a failed condition.
         filled
             .await
             .map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
-
-        self.fs
-            .names()
-            .publish(parent.node(), name, condition, Some(Published::Nameless(node)))
+        self.publish_imported(place, file, ImportedContent::Nameless(node))
             .await
     }
 
@@ -117,7 +170,7 @@ impl Writes<'_> {
             let changes = slices()?;
             let op = FsOp::Write {
                 node,
-                at: WriteAt::Offsets,
+                at: WriteAt::Filling,
                 changes,
                 size_min: 0,
                 mtime: None,
@@ -148,6 +201,7 @@ impl Writes<'_> {
                 Slice {
                     object: file.object.clone(),
                     offset,
+                    is_exempt: file.is_exempt,
                 },
             );
             Change::Blob {
@@ -191,5 +245,15 @@ impl Writes<'_> {
             }
         }
         Ok(object.filter(|object| object.size == attr.size))
+    }
+}
+
+/// The file that has got or lost the name.
+fn done(outcome: Publication) -> FsResult<Attr> {
+    match outcome {
+        Publication::Done(attr) => Ok(attr),
+        Publication::Refused(errno) => Err(errno),
+        // The old file has not stayed in the directory's group.
+        Publication::NeedsNameless => Err(Errno::ESTALE),
     }
 }

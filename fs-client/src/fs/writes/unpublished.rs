@@ -431,6 +431,8 @@ impl Unpublished {
         finished
             .await
             .map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
+        // A copy of an imported file must not take a name, and perhaps replace a file, while it depends on the object.
+        Box::pin(self.fs.writes().sync_own_bytes(&file)).await?;
         // The directory may have got a policy during the upload. The file must not replace a protected one without it.
         if self.fs.tenancy.is_none() && Safeguard::LatePolicies.is_on() {
             self.fs.trees().admit(node, None, self.near, None).await?;

@@ -13,11 +13,15 @@ use metadata::Error;
 use metadata::check::survey::{Survey, survey};
 use metadata::check::{Keyed, Partitions, ScanFact, blob_number};
 use metadata::execute::restore::request_copies;
-use metadata::wire::copies::TASKS_MAX;
+use metadata::wire::copies::{Places, TASKS_MAX};
 use metadata::wire::types::{BlobId, BlobRef, TimeNs};
+use multicast::Moment;
 use multicast::ids::GroupId;
 use partition_replica::backup::ScratchState;
 use serde::{Deserialize, Serialize};
+
+use crate::source::comparison::Sought;
+use crate::source::walk::Held;
 
 #[derive(Serialize, Deserialize)]
 enum Fact {
@@ -28,7 +32,38 @@ enum Fact {
         group: GroupId,
         blob: BlobRef,
         regions: Vec<u16>,
+        holder: Holder,
     },
+}
+
+/// What refers to a blob.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Holder {
+    File,
+    /// A past version that a snapshot shows.
+    Snapshot,
+    /// Any other past version.
+    History,
+}
+
+/// The times of a restored state.
+pub(super) struct Moments {
+    pub now: TimeNs,
+    pub snapshots: Vec<Moment>,
+}
+
+impl Moments {
+    /// What holds the blob that a survey names after this fact.
+    fn holder_after(&self, fact: &ScanFact) -> Holder {
+        let ScanFact::Past { since, until } = fact else {
+            return Holder::File;
+        };
+        if self.snapshots.iter().any(|moment| (since..until).contains(&moment)) {
+            Holder::Snapshot
+        } else {
+            Holder::History
+        }
+    }
 }
 
 impl Keyed for Fact {
@@ -55,6 +90,8 @@ struct Joined {
     sound: Option<u64>,
     /// Each region that lacks an object of the expected length, with the group that expects the blob there.
     missing: Vec<(u16, GroupId, BlobRef)>,
+    /// Set for a slice of a file or a snapshot that only its source can have.
+    uncopied: Option<Held>,
 }
 
 impl Joined {
@@ -62,7 +99,12 @@ impl Joined {
     fn add(&mut self, fact: Fact) {
         match fact {
             Fact::Listed { region, len, .. } => self.objects.push((region, len)),
-            Fact::Expected { group, blob, regions } => {
+            Fact::Expected {
+                group,
+                blob,
+                regions,
+                holder,
+            } => {
                 let len = u64::from(blob.len_bytes);
                 self.sound = self
                     .objects
@@ -70,6 +112,16 @@ impl Joined {
                     .any(|object| object.1 == len)
                     .then_some(len)
                     .or(self.sound);
+                let is_past = holder != Holder::File;
+                let is_sought = !is_past || (holder == Holder::Snapshot && self.uncopied.is_none());
+                if blob.slice().is_some() && is_sought && self.sound.is_none() {
+                    self.uncopied = Some(Held {
+                        group,
+                        blob: blob.clone(),
+                        places: Places::default(),
+                        is_past,
+                    });
+                }
                 for region in regions {
                     if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob.clone()))
                     {
@@ -119,40 +171,51 @@ impl Inventory {
 
     /// Records in `states` a request for each copy that a `wanted` region lacks. Reports each stored blob to `see`,
     /// with the length of a sound object if there is one. Returns for each region the number of copies that another
-    /// bucket can supply.
+    /// bucket can supply. Adds the slices of files and snapshots that no bucket has to `uncopied`.
     pub fn compare(
         mut self,
         states: &BTreeMap<GroupId, ScratchState>,
         wanted: &BTreeSet<u16>,
-        now: TimeNs,
+        moments: &Moments,
+        uncopied: &mut Sought<'_>,
         see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
     ) -> Result<BTreeMap<u16, u64>, Error> {
         for (&group, state) in states {
+            let mut next_holder = Holder::File;
             survey(
                 state,
                 Survey {
                     blobs: true,
                     ..Survey::default()
                 },
-                &mut |fact| match fact {
-                    ScanFact::Held { blob, places, .. } => self.0.put(&Fact::Expected {
-                        group,
-                        blob,
-                        regions: places.stored,
-                    }),
-                    _ => Ok(()),
+                &mut |fact| {
+                    let holder = std::mem::replace(&mut next_holder, moments.holder_after(&fact));
+                    match fact {
+                        ScanFact::Held { blob, places, .. } => self.0.put(&Fact::Expected {
+                            group,
+                            blob,
+                            regions: places.stored,
+                            holder,
+                        }),
+                        _ => Ok(()),
+                    }
                 },
             )?;
         }
         let (mut repairs, mut queued) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), Vec<BlobRef>>::new());
-        let request =
-            |(region, group), blobs: &[_]| request_copies(&mut states[&group].clone(), group, now, region, blobs);
+        let request = |(region, group), blobs: &[_]| {
+            request_copies(&mut states[&group].clone(), group, moments.now, region, blobs)
+        };
         self.0.join(&Joined::add, &mut |blob,
                                          Joined {
                                              objects,
                                              sound,
                                              missing,
+                                             uncopied: slice,
                                          }| {
+            if let Some(slice) = slice {
+                uncopied.add(&slice)?;
+            }
             if let Some(len) = sound.or(objects.first().map(|(_, len)| *len)) {
                 see(ScanFact::Stored {
                     blob,

@@ -9,6 +9,7 @@
 
 mod blobs;
 mod freshness;
+mod imports;
 mod predecessor;
 mod rebuild;
 mod replay;

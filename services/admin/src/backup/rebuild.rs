@@ -37,12 +37,13 @@ use partition_replica::backup::{Scratch, ScratchState};
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::blobs::Inventory;
+use super::blobs::{Inventory, Moments};
 use super::replay::{self, Replayed, scratch_failure};
 use super::sources::{Source, Sources};
-use super::successor;
 use super::target::{Choice, Groups};
+use super::{imports, successor};
 use crate::fsck;
+use crate::source::comparison::Sought;
 
 /// The beginning of the name of [`Findings::common_snapshot`].
 const COMMON_SNAPSHOT: &str = "last-common";
@@ -72,7 +73,8 @@ pub struct Findings {
     pub groups: Vec<GroupFindings>,
     /// Why it is older or less complete than it should be.
     pub losses: Vec<String>,
-    /// Objects that could not be read. Others have replaced them, unless there are losses.
+    /// Objects that could not be read. Those of the backup were replaced by others, unless there are losses. Those of
+    /// a source hold up no restore either.
     pub damage: Vec<String>,
     /// The snapshot that the restore adds if the groups come back at different times. It has their last common state.
     pub common_snapshot: Option<String>,
@@ -283,7 +285,11 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         let reconciled = reconcile::<_, Spill>(&mut states, &ends, &target, time).map_err(scratch_failure)?;
         findings.losses.extend(describe(&reconciled));
     }
-    check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
+    let moments = Moments {
+        now: time,
+        snapshots: target.retention.snapshots.clone(),
+    };
+    check(&cluster, &sources, &states, &moments, &mut findings, &counter, progress).await?;
     let _scratch = (scratch, folder);
     Ok(Rebuilt {
         lacks_keys,
@@ -389,14 +395,15 @@ fn describe(Reconciled { removed, found }: &Reconciled) -> Vec<String> {
         .collect()
 }
 
-/// Runs the checks of `fsck`, and queues the copies that buckets lack.
+/// Runs the checks of `fsck`, queues the copies that buckets lack, and looks for the objects of imported files.
 async fn check(
     cluster: &Cluster,
     sources: &Sources,
     states: &BTreeMap<GroupId, ScratchState>,
-    time: TimeNs,
+    moments: &Moments,
     findings: &mut Findings,
     counter: &Counter,
+    progress: &Progress,
 ) -> Result {
     let mut inventory = Inventory::default();
     for (region, source) in buckets(cluster, sources) {
@@ -418,13 +425,19 @@ async fn check(
         .map(|region| region.number)
         .collect();
     let mut queued = BTreeMap::new();
+    let mut uncopied = Sought::new(cluster);
     let problems = fsck::check_states(
         cluster,
         states,
-        |see| inventory.compare(states, &wanted, time, see).map(|all| queued = all),
+        |see| {
+            inventory
+                .compare(states, &wanted, moments, &mut uncopied, see)
+                .map(|all| queued = all)
+        },
         counter,
     )?;
     findings.losses.extend(problems);
+    imports::check(uncopied, findings, progress).await?;
     findings.queued_copies = queued
         .into_iter()
         .map(|(region, count)| (region_name(cluster, region), count))

@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use cluster::error::Result;
-use cluster::text::counted;
+use cluster::text::{counted, plain};
 use fs_client::connect::ClientOptions;
+use health::promises::some_of;
 
 use super::report::{Problem, Report};
 use crate::operator::Operator;
@@ -44,6 +45,12 @@ pub(super) async fn check(operator: &Operator<'_>, client_options: &ClientOption
             "{} of imported files are lost too",
             counted(unnamed, "more slice")
         )));
+    }
+    if !checked.gone_past.is_empty() {
+        let keys = some_of(checked.gone_past.iter().map(|object| plain(&object.key)));
+        operator.progress.warn(format!(
+            "past versions of imported files cannot be read, because their objects are gone: {keys}"
+        ));
     }
     report.missing.extend(checked.unchecked);
     Ok(())

@@ -186,9 +186,11 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
             &["group", "delete", &group.name],
         )
         .await;
-    command
-        .run(close(operator, file, group, is_empty(operator, client_options, group)))
-        .await?;
+    let emptying = async {
+        is_empty(operator, client_options, group).await?;
+        hand_over_records(operator, group).await
+    };
+    command.run(close(operator, file, group, emptying)).await?;
     await_deletion(
         operator,
         &file.clone().with_topology(&topology::fetch(operator.client).await?),
@@ -341,4 +343,20 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(())
+}
+
+/// Directories that have left the group may have left the records of their imports there. Without those, a repeated
+/// import would bring removed files back.
+async fn hand_over_records(operator: &Operator<'_>, group: &Group) -> Result {
+    let client = operator.client;
+    // The client must know the level, by which it tells whether there can be records.
+    client.level(group.id).await.map_err(client_failure)?;
+    let handing_over = client.fs().names().hand_over_records(group.id);
+    handing_over.await.map_err(|errno| {
+        let problem = format!(
+            "group {} cannot pass on its records of imports ({errno}): try again; nothing was removed",
+            group.name
+        );
+        Failure::new(ErrorKind::Unavailable, problem)
+    })
 }

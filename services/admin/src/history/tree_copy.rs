@@ -7,7 +7,7 @@
 //!
 //! A directory of the target that *stays* keeps its inode and only gets new entries; `replaced.rs` decides which do.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
@@ -20,12 +20,14 @@ use futures::{StreamExt, TryStreamExt};
 use metadata::read::answer::ENTRIES_MAX;
 use metadata::wire::acl;
 use metadata::wire::copies::POLICY_XATTR;
+use metadata::wire::imports::{ImportRecord, RecordKey};
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, XattrCondition};
 use metadata::wire::outcome::{self, Fact, OpError};
 use metadata::wire::publish::{FinalAttributes, NewContent, Publish, Published};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{Label, Quota};
-use metadata::wire::types::{Content, Extent, InodeId, NodeRef};
+use metadata::wire::types::{Content, Extent, InodeId, NodeRef, Tag};
+use multicast::levels::IMPORT_RECORDS_LEVEL;
 use tokio::sync::OnceCell;
 
 use super::past::Past;
@@ -55,6 +57,8 @@ pub(super) struct TreeCopy<'a> {
     quotas: RefCell<Vec<(Label, Quota)>>,
     /// The names that lead from the source to the only entry that is wanted; none if all are.
     way: &'a [Bytes],
+    /// The source is one file, and not a tree.
+    is_single_file: Cell<bool>,
 }
 
 /// What was copied.
@@ -164,6 +168,7 @@ impl<'a> TreeCopy<'a> {
             benches,
             quotas,
             way: &[],
+            is_single_file: Cell::new(false),
         }
     }
 
@@ -190,6 +195,7 @@ impl<'a> TreeCopy<'a> {
         subvolumes: Subvolumes,
         spot: Spot<'a>,
     ) -> Result<()> {
+        self.is_single_file.set(source.kind == FileKind::File);
         let label = self.client.fs().attrs().attr(staging_dir).await?.label();
         let into = Destination {
             dir: staging_dir,
@@ -330,6 +336,9 @@ impl<'a> TreeCopy<'a> {
         if source.kind == FileKind::Directory {
             self.totals.borrow_mut().directories += 1;
             let copy = self.copy_directory(&source, into, &name).await?;
+            if source.has_records() {
+                self.mark_as_copy(&source, copy.dir).await?;
+            }
             return Ok(Some(Directory {
                 source,
                 copy,
@@ -383,6 +392,16 @@ impl<'a> TreeCopy<'a> {
         Ok(None)
     }
 
+    /// Tells later imports that the names which the copy of an imported directory lacks may have been removed.
+    async fn mark_as_copy(&self, source: &Attr, copy: NodeRef) -> Result<()> {
+        let mark = ImportRecord {
+            time: Some(source.ctime),
+            ..ImportRecord::new("", Tag::default(), source)
+        };
+        let records = vec![(RecordKey::copy_mark(copy.ino), mark)];
+        Ok(self.client.fs().names().record(copy, records).await?)
+    }
+
     /// Creates the empty copy of a directory, as a new subvolume if `into.subvolumes` asks for one.
     async fn copy_directory(&self, source: &Attr, into: Destination, name: &Bytes) -> Result<Destination> {
         let placement = Some(source.placement);
@@ -434,8 +453,17 @@ impl<'a> TreeCopy<'a> {
     async fn copy_file(&self, source: &Attr, parent: NodeRef, name: &Bytes, spot: Spot<'_>) -> Result<NodeRef> {
         self.totals.borrow_mut().bytes += source.size;
         let (mut changes, mut next) = self.content(source, 0).await?;
+        // The copy of a tree leaves unchanged imports in their source. An ordinary write detaches any other file from
+        // that, which gets it bytes of its own.
+        let has_slices = changes.iter().any(is_slice);
+        let detaches = has_slices && (source.is_detached() || self.is_single_file.get());
+        let mut at = WriteAt::Offsets;
+        if has_slices && !detaches && self.client.level(source.home).await? >= IMPORT_RECORDS_LEVEL {
+            at = WriteAt::Filling;
+        }
         // Most files need only this one update.
         if next.is_none()
+            && !detaches
             && let Some(copy) = self.publish(source, parent, name, changes.clone()).await?
         {
             return self.copy_xattrs(source, copy, spot).await.map(|()| copy);
@@ -448,9 +476,9 @@ impl<'a> TreeCopy<'a> {
         }
         loop {
             // If the group refuses this many inline bytes, the extents go first and the inline bytes follow as tails.
-            if !self.write(copy, changes.clone(), source.size).await? {
+            if !self.write(copy, at, changes.clone(), source.size).await? {
                 let (inline, shared) = changes.into_iter().partition(is_inline);
-                self.write(copy, shared, source.size).await?;
+                self.write(copy, at, shared, source.size).await?;
                 for change in inline {
                     let Change::Inline { offset, bytes } = change else {
                         continue;
@@ -478,7 +506,12 @@ impl<'a> TreeCopy<'a> {
             && let Some(at) = changes.iter().position(is_inline)
             && let Change::Inline { offset, bytes } = changes[at].clone()
             && self
-                .write(copy, vec![Change::LogFirst { origin, offset, bytes }], 0)
+                .write(
+                    copy,
+                    WriteAt::Offsets,
+                    vec![Change::LogFirst { origin, offset, bytes }],
+                    0,
+                )
                 .await?
         {
             changes.remove(at);
@@ -572,6 +605,7 @@ impl<'a> TreeCopy<'a> {
             if self
                 .write(
                     node,
+                    WriteAt::Offsets,
                     vec![Change::Tail {
                         offset,
                         bytes: piece.clone(),
@@ -589,10 +623,10 @@ impl<'a> TreeCopy<'a> {
     }
 
     /// Writes `changes`, and extends the file to at least `size_min`. False if the update has too many inline bytes.
-    async fn write(&self, node: NodeRef, changes: Vec<Change>, size_min: u64) -> Result<bool> {
+    async fn write(&self, node: NodeRef, at: WriteAt, changes: Vec<Change>, size_min: u64) -> Result<bool> {
         let op = FsOp::Write {
             node,
-            at: WriteAt::Offsets,
+            at,
             changes,
             size_min,
             mtime: None,
@@ -689,4 +723,8 @@ fn attributes(source: &Attr) -> SetAttr {
 /// The name of a group's bench. The staging directory is newer than the source, so no copied entry has this name.
 fn bench_name(staging_dir: NodeRef, group: GroupId) -> Bytes {
     format!(".globalfs-bench-{}-{group}", staging_dir.ino).into()
+}
+
+fn is_slice(change: &Change) -> bool {
+    matches!(change, Change::Blob { source, .. } if source.blob.slice().is_some())
 }

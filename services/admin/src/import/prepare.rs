@@ -5,26 +5,27 @@
 //! region, after which it needs the source no more.
 
 use std::io;
-use std::path::Path;
 
 use cluster::config::Cluster;
+use cluster::config::dependencies::User;
+use cluster::config::sources::FileOptions;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::{BucketConfig, ListedSourceObject, SourceListing};
 use fs_client::connect::attachment::learn_rules;
 use fs_client::connect::members::Members;
-use fs_client::connect::path_failure;
+use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Attr, Errno, Error, FileKind};
-use futures::{StreamExt, TryStreamExt};
+use metadata::wire::imports::FolderId;
 use metadata::wire::sources::SourceState;
 use metadata::wire::types::SourceObject;
+use multicast::levels::IMPORT_RECORDS_LEVEL;
 
-use super::{Plan, files};
+use super::Plan;
+use super::access::source_failure;
+use super::keys::{Placed, name_problem};
 use crate::operator::Operator;
 use crate::source;
-
-/// The access to the source is tried on one of this many objects at the start of its listing.
-const TRIED_OBJECTS_MAX: usize = 100;
 
 /// A plan that has passed its checks.
 pub struct Prepared {
@@ -41,6 +42,9 @@ pub struct Prepared {
     pub(super) missing_names: Vec<String>,
     /// The region whose bucket is to adopt the slices.
     pub(super) origin: u16,
+    /// The region by whose rules new directories are placed.
+    pub(super) region: String,
+    pub(super) options: FileOptions,
 }
 
 impl Prepared {
@@ -66,57 +70,42 @@ impl Prepared {
         }
     }
 
-    pub(super) fn listing_failure(&self, error: io::Error) -> Failure {
-        Failure::new(
-            ErrorKind::Config,
-            format!("cannot list {}, so nothing is deleted: {error}", self.url()),
-        )
+    pub(super) fn place(&self, object: ListedSourceObject) -> Placed {
+        let path = self.path_of(&object.key).to_owned();
+        Placed::new(object, &path, self.options.reads_metadata)
     }
 
-    /// Fails unless the credentials may read, and a read would find the ETag of the listing. Otherwise the import would
-    /// succeed, and none of its files could be read. An empty listing fails too, unless `may_be_empty`.
-    async fn try_access(&self, may_be_empty: bool) -> Result {
-        let objects = self
-            .listing
-            .objects(&self.folder)
-            .map_err(|error| self.listing_failure(error))?;
-        let first = objects.take(TRIED_OBJECTS_MAX).try_collect().await;
-        let first: Vec<ListedSourceObject> = first.map_err(|error| self.listing_failure(error))?;
-        if first.is_empty() && !may_be_empty {
-            return Err(invalid(format!(
-                "there are no objects below {}/: check the URL",
-                self.url()
-            )));
-        }
+    /// The folder that has a key.
+    pub(super) fn folder_above(&self, key: &str) -> FolderId {
+        FolderId::above(&self.bucket.url, key)
+    }
 
-        let is_importable = |object: &&ListedSourceObject| files::check(object, self.path_of(&object.key)).is_ok();
-        let mut compared = None;
-        for object in first.iter().filter(is_importable).filter(|object| object.size > 0) {
-            let subject = || format!("cannot read {}/{}", self.bucket.url, plain(&object.key));
-            let present = self
-                .listing
-                .present_etag(&object.key)
-                .await
-                .or_kind_with(ErrorKind::Config, subject)?;
-            // A single mismatch may be an object that has just changed.
-            if present == object.etag {
-                return Ok(());
-            }
-            compared = Some(object);
+    /// Stands for a link of rclone in its record. That is not its folder, where another object may have the same name.
+    pub(super) fn folder_of_link(&self, key: &str) -> FolderId {
+        self.folder_above(&format!("{key}/"))
+    }
+
+    /// The folder in an object's record.
+    pub(super) fn folder_of(&self, placed: &Placed) -> FolderId {
+        if placed.is_rclone_link() {
+            self.folder_of_link(&placed.object.key)
+        } else {
+            self.folder_above(&placed.object.key)
         }
-        let Some(object) = compared else { return Ok(()) };
-        let problem = format!(
-            "the server lists {} with another ETag than it reads it with, so changes could not be noticed: use \
-             `globalfs copy`",
-            plain(&object.key)
-        );
-        Err(Failure::new(ErrorKind::Config, problem))
+    }
+
+    pub(super) fn listing_failure(&self, error: io::Error) -> Failure {
+        source_failure(&format!("cannot list {}, so nothing is deleted", self.url()), &error)
     }
 }
 
 /// Checks the plan, and tries the source's credentials. `own_region` is that of the command's client.
 pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> Result<Prepared> {
-    let (bucket_url, bucket_name, folder) = split_url(&plan.url)?;
+    let SourceUrl {
+        bucket_url,
+        bucket_name,
+        folder,
+    } = split_url(&plan.url)?;
     let name = plan
         .name
         .clone()
@@ -139,6 +128,15 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
     learn_rules(operator.client, operator.cluster, own_region);
     let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
     let origin = choose_origin(operator, &nearest_directory, own_region).await?;
+    let level = operator
+        .client
+        .level(nearest_directory.home)
+        .await
+        .map_err(client_failure)?;
+    if level < IMPORT_RECORDS_LEVEL {
+        let problem = "an import needs the newest level: run `globalfs upgrade finish` first";
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
     let listing = SourceListing::open(&bucket).or_kind(ErrorKind::Config)?;
     let prepared = Prepared {
         name,
@@ -148,22 +146,41 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
         nearest_directory,
         missing_names,
         origin,
+        region: own_region.to_owned(),
+        options: plan.options,
     };
 
+    let has_objects = prepared.try_access(&prepared.folder, operator.progress).await?;
     // An empty listing is accepted only with `--delete` and an existing target, where there may be files to delete.
-    prepared
-        .try_access(plan.deletes && prepared.missing_names.is_empty())
-        .await?;
+    let may_be_empty = plan.deletes && prepared.missing_names.is_empty();
+    if !has_objects && !may_be_empty {
+        return Err(invalid(format!(
+            "there are no objects below {}/: check the URL",
+            prepared.url()
+        )));
+    }
+    // The files of earlier imports will be read with the new keys too.
+    if plan.replaces_keys
+        && let Some(entry) = operator.cluster.sources.get(&prepared.name)
+        && entry.state == SourceState::Open
+    {
+        for folder in entry.folders.iter().filter(|folder| **folder != prepared.folder) {
+            prepared.try_access(folder, operator.progress).await?;
+        }
+    }
     Ok(prepared)
 }
 
-/// Fails if a source's objects may have been deleted because the cluster has adopted them.
-pub(super) fn refuse_deletion_after_adoption(cluster: &Cluster, name: &str) -> Result {
-    if cluster
+/// False if a source's objects may have been deleted because the cluster has adopted them.
+pub(super) fn may_delete(cluster: &Cluster, name: &str) -> bool {
+    cluster
         .sources
         .get(name)
-        .is_none_or(|known| known.state == SourceState::Open)
-    {
+        .is_none_or(|entry| entry.state == SourceState::Open)
+}
+
+pub(super) fn refuse_deletion_after_adoption(cluster: &Cluster, name: &str) -> Result {
+    if may_delete(cluster, name) {
         return Ok(());
     }
     let problem = format!(
@@ -177,8 +194,14 @@ fn invalid(problem: String) -> Failure {
     Failure::new(ErrorKind::InvalidInput, problem)
 }
 
-/// The URL of the whole bucket, the bucket's name, and the folder in it.
-fn split_url(url: &str) -> Result<(String, &str, String)> {
+/// The parts of a URL such as `s3://lake/images`.
+struct SourceUrl<'a> {
+    bucket_url: String,
+    bucket_name: &'a str,
+    folder: String,
+}
+
+fn split_url(url: &str) -> Result<SourceUrl<'_>> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -186,11 +209,11 @@ fn split_url(url: &str) -> Result<(String, &str, String)> {
         let problem = "the source must be s3://, gs:// or az:// with a bucket's name, such as s3://lake/images";
         return Err(invalid(format!("{problem}; for a directory, use `globalfs copy`")));
     }
-    Ok((
-        format!("{scheme}://{bucket}"),
-        bucket,
-        folder.trim_matches('/').to_owned(),
-    ))
+    Ok(SourceUrl {
+        bucket_url: format!("{scheme}://{bucket}"),
+        bucket_name: bucket,
+        folder: folder.trim_matches('/').to_owned(),
+    })
 }
 
 fn check_name(name: &str) -> Result {
@@ -222,17 +245,14 @@ fn choose_access(cluster: &Cluster, name: &str, given: BucketConfig) -> Result<B
 /// Fails if the imported folder overlaps a region's own bucket. The collector deletes blobs from those buckets, and
 /// their objects are of no use as files.
 fn refuse_own_buckets(cluster: &Cluster, bucket: &BucketConfig, folder: &str) -> Result {
-    let imported = Path::new(&bucket.url).join(folder);
-    for region in cluster
-        .regions
-        .iter()
-        .filter(|region| region.bucket.may_share_server(bucket))
-    {
-        let own = Path::new(&region.bucket.url);
-        if own.starts_with(&imported) || imported.starts_with(own) {
-            let (name, url) = (&region.name, &region.bucket.url);
+    let imported = BucketConfig {
+        url: format!("{}/{folder}", bucket.url),
+        ..bucket.clone()
+    };
+    for dependency in cluster.dependencies() {
+        if matches!(dependency.user, User::Region(_)) && dependency.overlaps(&imported) {
             return Err(invalid(format!(
-                "the source overlaps {url}, where region {name} keeps its blobs: name another folder"
+                "the source overlaps {dependency}: name another folder"
             )));
         }
     }
@@ -254,7 +274,7 @@ async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec
     missing_names.reverse();
 
     let shown = plain(target);
-    if found.kind != FileKind::Directory || missing_names.iter().any(|name| files::name_problem(name).is_some()) {
+    if found.kind != FileKind::Directory || missing_names.iter().any(|name| name_problem(name).is_some()) {
         return Err(invalid(format!("{shown} cannot be a directory: choose another target")));
     }
     if fs_client::is_past(found.ino) {
@@ -272,7 +292,7 @@ async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec
 
 /// Chooses the origin of the slices: the region of the target's group, where its files are used. If that group spans
 /// regions, the origin is the command's own region.
-async fn choose_origin(operator: &Operator<'_>, target: &Attr, own_region: &str) -> Result<u16> {
+pub(super) async fn choose_origin(operator: &Operator<'_>, target: &Attr, own_region: &str) -> Result<u16> {
     let members = Members::ask(operator.client, operator.cluster).await;
     let voters = members.voters(target.placement);
     let only_region = voters

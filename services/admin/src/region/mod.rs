@@ -23,13 +23,16 @@ use datastore::BucketConfig;
 /// Time for mounts to notice a change of their region, and to flush.
 const GRACE: Duration = Duration::from_secs(15);
 
-/// The bucket that is given as a URL or table, or as that of an `other` region, with absolute paths.
+/// The bucket that is given as a URL or table, or as that of an `other` region, with absolute paths. A new one must
+/// not overlap an imported folder.
 pub fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str>) -> Result<BucketConfig> {
     if let Some(other) = other {
         return Ok(cluster.region(other)?.bucket.clone());
     }
     let located = config::located(base(cluster), config::bucket_option(bucket.unwrap_or_default())?);
-    located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))
+    let bucket = located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))?;
+    cluster.refuse_imported(&bucket)?;
+    Ok(bucket)
 }
 
 /// The directory at which relative paths start.

@@ -6,30 +6,36 @@
 //!
 //! The groups request the copies and the replicators make them, so an interrupted command loses nothing, and files stay
 //! in use. No extent changes: snapshots, clones and the backup refer to the same slices, and are adopted with them.
+//! Past versions whose objects are gone can never be copied, so when the copies stall, the groups are told of those.
 
 use std::time::Duration;
 
 use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
 use cluster::units::TimeSpan;
-use datastore::{BlobRef, BlobStore, Region};
+use datastore::BlobStore;
 use fs_client::GroupId;
 use fs_client::connect::{self, ClientOptions, client_failure};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use health::sources::SourceReport;
 use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, Queue, REASON_BYTES_MAX};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::sources::SourceState;
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::verify::for_missing_slices;
-use super::{advance, ask_all, find, newest_cluster, tell_groups};
+use super::check::{Checked, check_source};
+use super::readback::{Proof, Purpose};
+use super::verify::prove;
+use super::{advance, ask_all, change, find, go_back, newest_cluster, refuse_lost_region, tell_groups};
 use crate::operator::Operator;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// When the copies first stand still for this long, the command looks for objects that are gone.
+const STALL: Duration = Duration::from_secs(2);
 /// Without failures, the command waits this long for progress: a replicator of another region stands in after a minute.
 const SILENCE_MAX: Duration = Duration::from_secs(150);
 /// The *claim* for the copies that this command makes itself: how many bytes of pending copies it takes on at once, and
@@ -42,12 +48,14 @@ const CLAIM: Claim = Claim {
 const COPIES_AT_ONCE: usize = 8;
 
 /// What was adopted while the command ran.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Adopted {
     /// The number of slices.
     pub slices: u64,
     /// Their bytes.
     pub bytes: u64,
+    /// What was verified, which includes earlier adoptions.
+    pub proof: Proof,
 }
 
 /// The state of the groups' copies of one source's slices.
@@ -59,119 +67,138 @@ struct Backlog {
     failure: Option<String>,
 }
 
-/// Returns when nothing needs the source. Fails if copies fail, and none succeeds for the operator's timeout.
+/// Returns when the source's objects can be deleted. Fails if copies fail, and none succeeds for the operator's
+/// timeout. An open source is then open again, so that imports can bring its files up to date.
 pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result<Adopted> {
     find(operator.cluster, name)?;
-    let store = &connect::store_unchecked(operator.cluster, client_options, None)?;
     let first = ask_all(operator, operator.cluster).await?.of(operator.cluster, name);
-    let cluster = &advance(operator, name, SourceState::Adopting).await?;
-    tell_groups(
-        operator.client,
-        cluster,
-        name,
-        find(cluster, name)?.state.min(SourceState::Closed),
-    )
-    .await?;
+    let beginning = advance(operator, name, SourceState::Adopting).await?;
+    let adopting = &Operator {
+        cluster: &beginning.cluster,
+        ..*operator
+    };
 
+    let source = find(adopting.cluster, name)?;
+    // The release that recorded no folders did not record its adoptions either, and such a source may be shut down.
+    let may_be_unrecorded = source.folders.is_empty() && beginning.before != SourceState::Open;
+    let purpose = Purpose::Adoption {
+        follows_adoption: source.is_adopted || may_be_unrecorded,
+    };
+
+    match copy_and_prove(adopting, client_options, &first, purpose).await {
+        Ok(proof) => Ok(Adopted {
+            slices: first.slices + proof.mended_slices,
+            bytes: first.bytes + proof.mended_bytes,
+            proof,
+        }),
+        Err(failure) => {
+            if beginning.before == SourceState::Open {
+                go_back(operator, name, SourceState::Adopting, SourceState::Open).await;
+            }
+            Err(failure)
+        }
+    }
+}
+
+async fn copy_and_prove(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    first: &SourceReport,
+    purpose: Purpose,
+) -> Result<Proof> {
+    let name = &first.name;
+    let state = find(operator.cluster, name)?.state.min(SourceState::Closed);
+    tell_groups(operator.client, operator.cluster, name, state).await?;
+    await_copies(operator, client_options, first).await?;
+    let proof = prove(operator, client_options, name, purpose).await?;
+    change(operator, |next| mark_adopted(next, name)).await?;
+    Ok(proof)
+}
+
+fn mark_adopted(topology: &mut Topology, name: &str) -> Result {
+    match topology.sources.get_mut(name) {
+        Some(source) if source.state != SourceState::Open => {
+            source.is_adopted = true;
+            Ok(())
+        }
+        Some(_) | None => {
+            let problem = format!(
+                "another adoption of source {name} has failed meanwhile: keep its objects, and repeat this one"
+            );
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        }
+    }
+}
+
+/// Returns when no group counts a slice of the source. `first` has the counts from before the adoption.
+async fn await_copies(operator: &Operator<'_>, client_options: &ClientOptions, first: &SourceReport) -> Result {
+    let cluster = operator.cluster;
+    let name = &first.name;
+    let store = &connect::store_unchecked(cluster, client_options, None)?;
     let counter = operator.progress.count("bytes");
     counter.set_total(first.bytes);
-    let mut last_change = ((first.slices, first.departed_slices), Instant::now());
-    let mut has_explained_wait = false;
+    counter.set_subject("copying");
+
+    let mut slices_left = first.slices;
+    let mut changed_at = Instant::now();
+    let mut checked: Option<Checked> = None;
+    let mut is_check_outdated = true;
     loop {
         let left = ask_all(operator, cluster).await?.of(cluster, name);
         if !left.is_needed() {
-            break;
+            return Ok(());
         }
         counter.set_done(first.bytes.saturating_sub(left.bytes));
-        counter.set_subject(if left.slices > 0 {
-            "copying"
-        } else {
-            "waiting for the collector"
-        });
 
         let backlog = tend_copies(operator, cluster, store, name).await?;
-        // *Departed* slices belong to files that have moved to another group. Their old group counts them until the
-        // collector has dealt with them.
-        let counts = (left.slices, left.departed_slices);
-        if left.slices == 0 && !std::mem::replace(&mut has_explained_wait, true) {
-            let wait = TimeSpan(cluster.timeouts.collect);
-            operator.progress.step(format!(
-                "files have moved between groups; waiting about {wait} for the collector"
-            ));
+        if left.slices != slices_left || backlog.is_scanning {
+            slices_left = left.slices;
+            changed_at = Instant::now();
+            is_check_outdated = true;
         }
-        if counts != last_change.0 || backlog.is_scanning {
-            last_change = (counts, Instant::now());
+
+        // A check lists the whole source, so it is made only at the first stall, and before giving up.
+        let still_for = changed_at.elapsed();
+        let obstacle = obstacle(operator, backlog, checked.as_ref(), still_for);
+        if (checked.is_none() && still_for > STALL) || (obstacle.is_some() && is_check_outdated) {
+            checked = Some(check_source(operator, client_options, name).await?);
+            is_check_outdated = false;
+        } else if let Some(obstacle) = obstacle {
+            let problem = format!("source {name} is still needed for {}: {obstacle}", left.describe_need());
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
         }
-        check_progress(operator, &left, backlog, last_change.1.elapsed())?;
         sleep(POLL_INTERVAL).await;
     }
-    drop(counter);
-
-    let mut adopted = Adopted {
-        slices: first.slices,
-        bytes: first.bytes,
-    };
-    let copy_again = async |cluster: &Cluster, store: &BlobStore, missing: Vec<BlobRef>| {
-        adopted.slices += missing.len() as u64;
-        adopted.bytes += missing.iter().map(|blob| u64::from(blob.content_len())).sum::<u64>();
-        let copies = stream::iter(&missing).map(|blob| replace_lost_copy(cluster, store, name, blob));
-        copies.buffer_unordered(COPIES_AT_ONCE).try_collect().await
-    };
-    for_missing_slices(operator, client_options, name, copy_again).await?;
-    Ok(adopted)
 }
 
-/// Copies a slice that was adopted, and that no bucket has any more.
-async fn replace_lost_copy(cluster: &Cluster, store: &BlobStore, name: &str, blob: &BlobRef) -> Result {
-    let origin = blob.id.origin;
-    let target = if cluster.is_removed(origin) {
-        store.local()
-    } else {
-        Region(origin)
-    };
-    refuse_lost_region(cluster, target.0, name)?;
-
-    let doing = || format!("source {name} is still needed, because a copy was lost and cannot be made again");
-    // `true`: the target may have the blob by now, so look there before fetching it.
-    store
-        .copy(blob, target, true)
-        .await
-        .or_kind_with(ErrorKind::Incomplete, doing)
-}
-
-/// Fails if the region whose bucket is to get slices was given up.
-fn refuse_lost_region(cluster: &Cluster, region: u16, name: &str) -> Result {
-    let Some(lost) = cluster.numbered_region(region).filter(|region| region.lost.is_some()) else {
-        return Ok(());
-    };
-    let problem = format!(
-        "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and repeat this \
-         after `globalfs region return {0}` or `globalfs region remove {0}`",
-        lost.name
-    );
-    Err(Failure::new(ErrorKind::Incomplete, problem))
-}
-
-/// Fails if the counts have stood still for too long.
-fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog, still_for: Duration) -> Result {
-    let collection_time = SILENCE_MAX + 2 * operator.cluster.timeouts.collect;
-    let cause = match backlog.failure {
-        Some(reason) if still_for > operator.timeout => format!(
-            "{reason}. `globalfs data status` names the files: import or remove them, and delete the snapshots that \
-             have them. Their past versions count until they leave the window of history: repeat this command then"
-        ),
-        None if still_for > if left.slices > 0 { SILENCE_MAX } else { collection_time } => {
-            let waited = TimeSpan(Duration::from_secs(still_for.as_secs()));
-            format!("nothing has changed for {waited}: see `globalfs status`")
-        }
-        Some(_) | None => return Ok(()),
-    };
-    let problem = format!(
-        "source {} is still needed for {}: {cause}",
-        left.name,
-        left.describe_need()
-    );
-    Err(Failure::new(ErrorKind::Incomplete, problem))
+/// Why the command gives up, if the counts have stood still for too long.
+fn obstacle(
+    operator: &Operator<'_>,
+    backlog: Backlog,
+    checked: Option<&Checked>,
+    still_for: Duration,
+) -> Option<String> {
+    if still_for <= operator.timeout {
+        return None;
+    }
+    if let Some(lost) = checked.and_then(|checked| checked.named.first()) {
+        return Some(format!(
+            "{} has changed or is gone. `globalfs fsck --online` names all such files: import them again or remove \
+             them, and repeat this command",
+            plain(&lost.object.key)
+        ));
+    }
+    if let Some(reason) = backlog.failure {
+        return Some(format!(
+            "{reason}. `globalfs data status` names the files. Past versions whose objects are gone count until \
+             `globalfs upgrade finish`, or while the source cannot be listed"
+        ));
+    }
+    if still_for <= SILENCE_MAX {
+        return None;
+    }
+    let waited = TimeSpan(Duration::from_secs(still_for.as_secs()));
+    Some(format!("nothing has changed for {waited}: see `globalfs status`"))
 }
 
 /// Reads the state of all groups' adoptions, and makes the copies that no replicator would: those whose origin was

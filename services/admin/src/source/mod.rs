@@ -2,7 +2,7 @@
 //!
 //! The blobs of such a file are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into one
 //! of the cluster's buckets. A source has four states, in this order: `Open`, `Adopting` (all its slices are copied),
-//! `Closed` (imports are refused too) and `Removed`.
+//! `Closed` (imports are refused too) and `Removed`. A command that fails takes its own step back.
 //!
 //! The state is in the *topology*, the cluster's configuration in the global group. Each group has a copy of the state,
 //! by which it copies slices or refuses imports. Commands and the *steward*, a node's background task for repairs, both
@@ -10,28 +10,33 @@
 
 mod adopt;
 mod check;
+pub(crate) mod comparison;
+mod readback;
+mod remove;
 mod verify;
-mod walk;
+pub(crate) mod walk;
 
 use cluster::config::Cluster;
-use cluster::config::topology::{SourceEntry, Topology, portable};
+use cluster::config::sources::SourceEntry;
+use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
-use datastore::{BlobStore, BucketConfig};
-use fs_client::connect::{ClientOptions, client_failure, topology};
+use fs_client::connect::{client_failure, topology};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use health::sources::Dependence;
 use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
-use metadata::wire::sources::{SOURCES_MAX, SourceChange, SourceState};
-use metadata::wire::types::BlobRef;
+use metadata::wire::sources::{SourceChange, SourceState};
+use parking_lot::Mutex;
 
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
 pub use adopt::{Adopted, adopt};
-pub use check::{Checked, LostSlice, check};
+pub use check::{Checked, LostSlice, check, check_briefly};
+pub use readback::{Objects, Proof};
+pub use remove::remove;
 
 /// The source with this name, even if it was removed.
 pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
@@ -40,95 +45,6 @@ pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
         .sources
         .get(name)
         .ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
-}
-
-/// Adds a source, brings a removed one back, or gives one other settings. Returns the cluster with that change.
-pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig) -> Result<Cluster> {
-    let cluster = operator.cluster;
-    let base = cluster.file.parent().unwrap_or(&cluster.file);
-    let wanted = portable(base, bucket);
-    // The caller has compared its settings with these.
-    let checked = cluster.sources.get(name).map(|known| portable(base, &known.bucket));
-    let register = |next: &mut Topology| {
-        let state = match next.sources.get(name) {
-            None if next.sources.len() >= SOURCES_MAX => {
-                let problem =
-                    format!("the cluster has had {SOURCES_MAX} sources, which is its limit: use `globalfs copy`");
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-            None => SourceState::Open,
-            Some(known) if known.bucket.url != bucket.url => return Err(name_taken(name, known)),
-            Some(known) if known.bucket != wanted && Some(&known.bucket) != checked.as_ref() => {
-                return Err(changed_meanwhile(name));
-            }
-            // The objects of its earlier files may have been deleted, so the source must never be `Open` again, in
-            // which state it counts as holding them.
-            Some(SourceEntry {
-                state: SourceState::Removed,
-                ..
-            }) => SourceState::Adopting,
-            Some(SourceEntry {
-                state: SourceState::Closed,
-                ..
-            }) => return Err(being_removed(name)),
-            Some(known) => known.state,
-        };
-        next.sources.insert(
-            name.to_owned(),
-            SourceEntry {
-                bucket: wanted.clone(),
-                state,
-            },
-        );
-        Ok(())
-    };
-    change(operator, register).await
-}
-
-/// Removes a source that nothing needs. Its objects stay.
-///
-/// Imports are refused first. Without them, a group can get a slice only from another, which goes on counting it. So
-/// once no group counts any, none ever will.
-pub async fn remove(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
-    let state = find(operator.cluster, name)?.state;
-    require_unneeded(operator, operator.cluster, name).await?;
-    if state != SourceState::Removed {
-        require_copies(operator, client_options, name).await?;
-    }
-
-    let closed = advance(operator, name, SourceState::Closed).await?;
-    tell_groups(operator.client, &closed, name, find(&closed, name)?.state).await?;
-    require_unneeded(operator, &closed, name).await?;
-
-    tell_groups(operator.client, &closed, name, SourceState::Removed).await?;
-    advance(operator, name, SourceState::Removed).await.map(drop)
-}
-
-async fn require_unneeded(operator: &Operator<'_>, cluster: &Cluster, name: &str) -> Result {
-    let source = ask_all(operator, cluster).await?.of(cluster, name);
-    if !source.is_needed() {
-        return Ok(());
-    }
-    let problem = format!(
-        "files or their past versions still need source {name} ({}): run `globalfs source adopt {name}` first",
-        source.describe_need()
-    );
-    Err(Failure::new(ErrorKind::Conflict, problem))
-}
-
-/// Fails if an adopted slice is in no bucket any more.
-async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
-    let refuse = async |_: &Cluster, _: &BlobStore, missing: Vec<BlobRef>| {
-        let Some(slice) = missing.iter().find_map(BlobRef::slice) else {
-            return Ok(());
-        };
-        let problem = format!(
-            "files still need source {name}, as no bucket has their copy of {}: run `globalfs source adopt {name}` first",
-            plain(&slice.object.key)
-        );
-        Err(Failure::new(ErrorKind::Conflict, problem))
-    };
-    verify::for_missing_slices(operator, client_options, name, refuse).await
 }
 
 /// The newest counts of all groups. Fails if one does not answer.
@@ -152,18 +68,74 @@ pub async fn newest_cluster(operator: &Operator<'_>) -> Result<Cluster> {
     Ok(file.with_topology(&topology::fetch(operator.client).await?))
 }
 
-/// Moves a source on to `state` in the topology, unless it is further already.
-async fn advance(operator: &Operator<'_>, name: &str, state: SourceState) -> Result<Cluster> {
-    let advance = |next: &mut Topology| {
-        next.sources
-            .entry(name.to_owned())
-            .and_modify(|source| source.state = source.state.max(state));
-        Ok(())
-    };
-    change(operator, advance).await
+/// The result of [`advance`].
+struct Advanced {
+    /// The cluster with the change.
+    cluster: Cluster,
+    /// The state that the change has found.
+    before: SourceState,
 }
 
-async fn change(operator: &Operator<'_>, edit: impl Fn(&mut Topology) -> Result) -> Result<Cluster> {
+/// Moves a source on to `state` in the topology, unless it is further already.
+async fn advance(operator: &Operator<'_>, name: &str, state: SourceState) -> Result<Advanced> {
+    let before = Mutex::new(state);
+    let changing = change(operator, |next| {
+        if let Some(source) = next.sources.get_mut(name) {
+            *before.lock() = source.state;
+            source.state = source.state.max(state);
+        }
+        Ok(())
+    });
+    let cluster = changing.await?;
+    Ok(Advanced {
+        cluster,
+        before: before.into_inner(),
+    })
+}
+
+/// Takes back the step of a command that has failed, unless another has moved the source on. It only warns of its own
+/// failure, because the command's says more.
+async fn go_back(operator: &Operator<'_>, name: &str, from: SourceState, to: SourceState) {
+    let changing = change(operator, |next| {
+        if let Some(source) = next.sources.get_mut(name)
+            && source.state == from
+        {
+            // An open source counts as having its objects, and a repeated import would delete the files of others.
+            source.state = if source.is_adopted {
+                to.max(SourceState::Adopting)
+            } else {
+                to
+            };
+        }
+        Ok(())
+    });
+    let going_back = async {
+        let cluster = changing.await?;
+        tell_groups(operator.client, &cluster, name, find(&cluster, name)?.state).await
+    };
+    if let Err(failure) = going_back.await {
+        let state = format!("{from:?}").to_lowercase();
+        operator
+            .progress
+            .warn(format!("source {name} may still be {state}: {}", failure.message()));
+    }
+}
+
+/// Fails if the region whose bucket is to get slices was given up.
+fn refuse_lost_region(cluster: &Cluster, region: u16, name: &str) -> Result {
+    let Some(lost) = cluster.numbered_region(region).filter(|region| region.lost.is_some()) else {
+        return Ok(());
+    };
+    let problem = format!(
+        "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and repeat this \
+         after `globalfs region return {0}` or `globalfs region remove {0}`",
+        lost.name
+    );
+    Err(Failure::new(ErrorKind::Incomplete, problem))
+}
+
+/// Edits the topology. Returns the cluster with that change.
+pub(crate) async fn change(operator: &Operator<'_>, edit: impl Fn(&mut Topology) -> Result) -> Result<Cluster> {
     let file = Cluster::load(&operator.cluster.file)?;
     let changed = topology::change(operator.client, &file, |next, _| edit(next)).await?;
     Ok(file.with_topology(&changed))

@@ -1,60 +1,54 @@
-//! Looks in the buckets for a source's slices, before a command says that the source can be deleted.
+//! The proof that a source's objects can be deleted: finds all slices that depend on them, and has their copies read.
 //!
 //! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
 //! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
 //! region, after which it needs the source no more.
 //!
-//! The groups count a slice as adopted once its copy was made. That copy may have been lost since, with its region or its
-//! bucket. Nobody notices, because readers then get the slice from the source. So the counts are not enough.
+//! The groups count a slice as adopted once its copy was made. That copy may have been lost or damaged since, and nobody
+//! notices, because readers then get the slice from the source. The counts also miss a file that is between two groups,
+//! and the files of a *neighbour*: another source that may be the same bucket. So the counts are not enough.
 //!
-//! The slices and the listings may be too large for memory. They are spread over the parts of temporary files by their
-//! names, and compared one part at a time.
+//! The slices may be too many for memory. They are spread over the parts of temporary files by their keys.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::config::dependencies::User;
+use cluster::config::sources::{SourceEntry, is_within};
 use cluster::config::{Cluster, Place, place_of};
-use cluster::error::Result;
-use datastore::{BlobStore, ListedObject, Region};
-use fs_client::connect::{self, ClientOptions, client_failure};
-use futures::TryStreamExt;
-use futures::future::try_join_all;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::ClientOptions;
+use futures::{StreamExt, TryStreamExt, stream};
 use maintenance::spill::Spill;
-use metadata::wire::copies::TASKS_MAX;
-use metadata::wire::types::{BlobId, BlobRef};
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use metadata::wire::types::{BlobId, SourceObject};
 
-use super::newest_cluster;
-use super::walk::Walk;
+use super::comparison::{CommonFolder, PARTS, part_of};
+use super::readback::{Expected, Proof, Purpose, Readback};
+use super::walk::{Held, Walk};
+use super::{find, newest_cluster};
 use crate::operator::Operator;
 use crate::passes::Passes;
 
-const PARTS: usize = 64;
+const OBJECTS_AT_ONCE: usize = 32;
 
-/// Calls `handle` with batches of the source's slices that are in none of the cluster's present buckets. `handle` also
-/// gets the cluster as it was checked, and a store for its buckets. Starts again if a region has changed or lost its
-/// bucket meanwhile.
-pub(super) async fn for_missing_slices(
+/// Fails unless every file would outlive the source's objects. Starts again if a region has changed or lost its bucket
+/// meanwhile.
+pub(super) async fn prove(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
     name: &str,
-    mut handle: impl AsyncFnMut(&Cluster, &BlobStore, Vec<BlobRef>) -> Result,
-) -> Result {
+    purpose: Purpose,
+) -> Result<Proof> {
     let mut cluster = newest_cluster(operator).await?;
     loop {
         let present = &Operator {
             cluster: &cluster,
             ..*operator
         };
-        let store = connect::store_unchecked(&cluster, client_options, None)?;
-        let inventory = Inventory::take(present, client_options, &store, name).await?;
-        inventory
-            .for_missing(present, async |missing| handle(&cluster, &store, missing).await)
-            .await?;
+        let proof = prove_once(present, client_options, name, purpose).await;
 
         let newest = newest_cluster(operator).await?;
         if usable_buckets(&newest) == usable_buckets(&cluster) {
-            return Ok(());
+            return proof;
         }
         cluster = newest;
     }
@@ -65,116 +59,135 @@ fn usable_buckets(cluster: &Cluster) -> BTreeMap<u16, Place> {
     usable.map(|region| (region.number, place_of(&region.bucket))).collect()
 }
 
-/// A slice, and where a copy of it counts. Nothing protects a copy in another bucket, which is only a leftover.
-#[derive(Serialize, Deserialize)]
-struct Expected {
-    blob: BlobRef,
-    /// The regions' numbers.
-    regions: Vec<u16>,
+async fn prove_once(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    name: &str,
+    purpose: Purpose,
+) -> Result<Proof> {
+    let inventory = Inventory::take(operator, client_options, name).await?;
+    let readback = Readback::new(operator, client_options, name, purpose)?;
+    // The first slices most probably end the proof, before anything long is read.
+    for slices in [&inventory.uncopied_of_neighbours, &inventory.others] {
+        for part in 0..PARTS {
+            let mut references: Vec<Held> = slices.records(part)?;
+            references.retain(|held| inventory.is_concerned(held));
+            let objects = by_object(references);
+            let reads = stream::iter(&objects).map(|slices| readback.object(slices));
+            reads.buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
+        }
+    }
+    Ok(readback.into_proof())
 }
 
-/// The slices of one source, and the blobs of the buckets that should have them.
-struct Inventory {
-    slices: Spill,
-    /// Each blob with its length and the number of its bucket's region.
-    listed: Spill,
+/// The slices of one source and of its neighbours.
+struct Inventory<'a> {
+    name: &'a str,
+    source: &'a SourceEntry,
+    /// Of the source's own slices.
+    common_folder: CommonFolder,
+    uncopied_of_neighbours: Spill,
+    others: Spill,
 }
 
-impl Inventory {
-    /// Reads all groups, and then lists the buckets. Fails if a group cannot be read.
-    async fn take(
-        operator: &Operator<'_>,
-        client_options: &ClientOptions,
-        store: &BlobStore,
-        name: &str,
-    ) -> Result<Inventory> {
-        let cluster = operator.cluster;
-        let usable = Vec::from_iter(usable_buckets(cluster).into_keys());
-        let mut slices = Spill::default();
-        let mut expected_in = BTreeSet::new();
+impl<'a> Inventory<'a> {
+    /// Fails if a group cannot be read, or a file may have been missed.
+    async fn take(operator: &Operator<'a>, client_options: &ClientOptions, name: &'a str) -> Result<Inventory<'a>> {
+        let mut inventory = Inventory {
+            name,
+            source: find(operator.cluster, name)?,
+            common_folder: CommonFolder::default(),
+            uncopied_of_neighbours: Spill::default(),
+            others: Spill::default(),
+        };
+        let neighbours = neighbours(operator.cluster, inventory.source);
+
         let walk = Walk::begin(operator, client_options).await?;
         // `Passes` yields each group, and again those into which files have moved meanwhile.
         let mut passes = Passes::begin(operator).await;
         while let Some(group) = passes.next().await {
-            walk.blobs_of(group, |blob, places| {
-                if blob.slice().is_none_or(|slice| slice.object.source != name) {
-                    return Ok(());
-                }
-
-                // The blobs of a region that was removed or given up may have been rescued into any bucket.
-                let origin = blob.id.origin;
-                let mut regions = usable.clone();
-                if usable.contains(&origin) {
-                    regions.retain(|region| *region == origin || places.stored.contains(region));
-                }
-                expected_in.extend(regions.iter().copied());
-                slices.push(part_of(blob.id), &Expected { blob, regions })
-            })
-            .await?;
+            walk.slices_of(group, |held| inventory.add(&held, &neighbours)).await?;
         }
         walk.end().await;
-        passes
-            .problem()
-            .into_iter()
-            .for_each(|problem| operator.progress.warn(problem));
 
-        let mut listed = Spill::default();
-        for region in cluster
-            .regions
-            .iter()
-            .filter(|region| expected_in.contains(&region.number))
-        {
-            let counter = operator.progress.count("blobs");
-            counter.set_subject(format!("bucket of {}", region.name));
-
-            let mut objects = store.list(Region(region.number), None);
-            // What a bucket does not list counts as missing there, and the caller's own request then shows the reason.
-            while let Ok(Some(object)) = objects.try_next().await {
-                if let ListedObject::Blob { id, len_bytes, .. } = object {
-                    listed.push(part_of(id), &(id, len_bytes, region.number))?;
-                }
-                counter.advance(1);
-            }
+        if passes.problem().is_some() {
+            let problem = format!(
+                "files kept moving between groups, or a group did not answer, so one that needs source {name} may have \
+                 been missed: keep its objects, and repeat the command"
+            );
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
         }
-        Ok(Inventory { slices, listed })
+        Ok(inventory)
     }
 
-    /// Passes on, in batches, the slices that none of their buckets has listed and that any group still refers to.
-    async fn for_missing(
-        &self,
-        operator: &Operator<'_>,
-        mut handle: impl AsyncFnMut(Vec<BlobRef>) -> Result,
-    ) -> Result {
-        for part in 0..PARTS {
-            let present: HashSet<(BlobId, u64, u16)> = self.listed.records(part)?.into_iter().collect();
-            let mut suspects = BTreeMap::new();
-            for Expected { blob, regions } in self.slices.records(part)? {
-                if !regions
-                    .iter()
-                    .any(|region| present.contains(&(blob.id, blob.len_bytes.into(), *region)))
-                {
-                    suspects.insert(blob.id, blob);
-                }
-            }
-
-            // A file may have moved since its group was read, so all groups are asked.
-            for batch in Vec::from_iter(suspects.keys().copied()).chunks(TASKS_MAX) {
-                let asking = operator
-                    .cluster
-                    .groups
-                    .iter()
-                    .map(|group| operator.client.places(group.id, batch));
-                let answers = try_join_all(asking).await.map_err(client_failure)?;
-                let is_referenced = |at: usize| answers.iter().any(|places| matches!(places.get(at), Some(Some(_))));
-
-                let referenced = batch.iter().enumerate().filter(|(at, _)| is_referenced(*at));
-                handle(referenced.map(|(_, id)| suspects[id].clone()).collect()).await?;
-            }
+    fn add(&mut self, held: &Held, neighbours: &BTreeSet<&str>) -> std::result::Result<(), metadata::Error> {
+        let Some(slice) = held.blob.slice() else { return Ok(()) };
+        let SourceObject { source, key, .. } = &slice.object;
+        if source == self.name {
+            self.common_folder.include(key);
+        } else if !neighbours.contains(source.as_str()) {
+            return Ok(());
+        } else if held.places.stored.is_empty() {
+            return self.uncopied_of_neighbours.push(part_of(key), held);
         }
-        Ok(())
+        self.others.push(part_of(key), held)
+    }
+
+    /// Whether the slice's object goes if the source's folders are emptied.
+    fn is_concerned(&self, held: &Held) -> bool {
+        let Some(slice) = held.blob.slice() else { return false };
+        let SourceObject { source, key, .. } = &slice.object;
+        if source == self.name {
+            return true;
+        }
+        // The topology has not recorded the folders of early imports.
+        if self.source.folders.is_empty() {
+            return self.common_folder.contains(key);
+        }
+        self.source.folders.iter().any(|folder| is_within(key, folder))
     }
 }
 
-fn part_of(blob: BlobId) -> usize {
-    xxh3_64(blob.to_string().as_bytes()) as usize % PARTS
+/// The names of the sources that may be the same bucket as this one.
+fn neighbours<'a>(cluster: &'a Cluster, source: &SourceEntry) -> BTreeSet<&'a str> {
+    let mut names = BTreeSet::new();
+    for dependency in cluster.dependencies() {
+        if let User::Source(name) = dependency.user
+            && dependency.overlaps(&source.bucket)
+        {
+            names.insert(name);
+        }
+    }
+    names
+}
+
+/// The slices of each version of an object, by their offsets. An object that was imported twice has two such lists.
+fn by_object(references: Vec<Held>) -> Vec<Vec<Expected>> {
+    let mut slices: BTreeMap<BlobId, Expected> = BTreeMap::new();
+    for Held {
+        blob, places, is_past, ..
+    } in references
+    {
+        let Some(slice) = blob.slice().cloned() else { continue };
+        let expected = slices.entry(blob.id).or_insert(Expected {
+            blob,
+            slice,
+            recorded_in: BTreeSet::new(),
+            is_past,
+        });
+        expected.recorded_in.extend(places.stored);
+        expected.is_past &= is_past;
+    }
+
+    let mut objects: BTreeMap<SourceObject, Vec<BTreeMap<u64, Expected>>> = BTreeMap::new();
+    for expected in slices.into_values() {
+        let offset = expected.slice.offset;
+        let imports = objects.entry(expected.slice.object.clone()).or_default();
+        match imports.iter_mut().find(|import| !import.contains_key(&offset)) {
+            Some(import) => _ = import.insert(offset, expected),
+            None => imports.push(BTreeMap::from([(offset, expected)])),
+        }
+    }
+    let imports = objects.into_values().flatten();
+    imports.map(|import| import.into_values().collect()).collect()
 }

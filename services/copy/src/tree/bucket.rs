@@ -3,7 +3,11 @@
 //! An object's time is that of its upload and cannot be set, so it cannot be compared for equality with the source's.
 //! Each upload therefore records the modification time and the version of its source in the object's metadata. An
 //! object of the right size is up to date if it is newer than the source's last change and those metadata match.
+//!
+//! The upload of a file also records its mode and owner, which `globalfs import` reads, as do s3fs and rclone.
 
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
 use std::sync::{Arc, Once};
@@ -12,7 +16,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::progress::Progress;
-use datastore::{Description, ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
+use datastore::{Description, ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload, PutCondition};
+use metadata::wire::types::Tag;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -27,6 +32,8 @@ const ZEROS_BYTES: u64 = 1 << 20;
 const TIME: &str = "mtime";
 /// The metadata key for the source's version. Azure allows no hyphen here.
 const VERSION: &str = "sourceversion";
+/// The bits of `st_mode` for a regular file.
+const REGULAR_FILE: u16 = 0o100_000;
 /// The assumed bound on the difference between the store's clock and ours. An object that seems younger than this may
 /// have been written in the present second.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
@@ -77,11 +84,29 @@ pub fn directory(bucket: ForeignBucket, names: &[Bytes], check: Option<Arc<Versi
     })
 }
 
+/// The bucket that a directory is in, if any.
+pub fn of_directory(dir: &Dir) -> Option<ForeignBucket> {
+    let prefix = (&**dir as &dyn Any).downcast_ref::<Prefix>()?;
+    Some(prefix.bucket.clone())
+}
+
 impl Prefix {
     fn key(&self, name: &[u8]) -> Result<String> {
-        let invalid = |_| Error::new(ErrorKind::InvalidFilename, "a key must be UTF-8: rename the file");
-        Ok([&self.text, str::from_utf8(name).map_err(invalid)?].concat())
+        Ok([&self.text, text_of(name)?].concat())
     }
+}
+
+/// A name or a path as a part of a key.
+pub fn text_of(path: &[u8]) -> Result<&str> {
+    str::from_utf8(path).map_err(|_| Error::new(ErrorKind::InvalidFilename, "a key must be UTF-8: rename the file"))
+}
+
+/// False if the listing shows that an object has another ETag.
+pub fn may_have_tag(object: &Entry, tag: &Tag) -> bool {
+    object
+        .etag
+        .as_deref()
+        .is_none_or(|etag| etag.trim_matches('"') == tag.etag())
 }
 
 fn file(object: ForeignObject) -> Entry {
@@ -129,6 +154,38 @@ fn version_of(original: &Entry) -> String {
         .chars()
         .filter(char::is_ascii_alphanumeric);
     original.changed.to_string() + &String::from_iter(etag)
+}
+
+/// True if an object's metadata say that it was uploaded from this very version of `original`.
+pub fn names_version(metadata: &BTreeMap<String, String>, original: &Entry) -> bool {
+    let has_time = metadata.get(TIME) == Some(&time_of(original));
+    metadata.get(VERSION) == Some(&version_of(original)) && (has_time || original.etag.is_some())
+}
+
+/// The headers and metadata of the object with this key that is uploaded from `source`.
+fn description_of(key: &str, source: &Opened) -> Description {
+    let original = &source.entry;
+    let mut description = source.description.clone();
+    let Description { headers, metadata } = &mut description;
+    if let Some(media_type) = type_by_name(key.as_bytes()) {
+        headers.entry(TYPE.into()).or_insert(media_type.into());
+    }
+    // A source object keeps the modification time in its metadata, because its own time is only that of its upload.
+    if original.etag.is_none() || !metadata.contains_key(TIME) {
+        metadata.insert(TIME.into(), time_of(original));
+    }
+    metadata.insert(VERSION.into(), version_of(original));
+
+    // What a user has stored under these names stays.
+    if let Some(Owner { uid, gid, mode }) = original.owner {
+        // rclone takes every mode for octal, and s3fs one with a leading zero.
+        metadata
+            .entry("mode".into())
+            .or_insert(format!("0{:o}", REGULAR_FILE | mode));
+        metadata.entry("uid".into()).or_insert(uid.to_string());
+        metadata.entry("gid".into()).or_insert(gid.to_string());
+    }
+    description
 }
 
 #[async_trait]
@@ -209,22 +266,12 @@ impl Directory for Prefix {
     }
 
     async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>> {
-        let (original, mut description) = (&source.entry, source.description.clone());
-        let Description { headers, metadata } = &mut description;
-        if let Some(known) = type_by_name(name) {
-            headers.entry(TYPE.into()).or_insert(known.into());
-        }
-        // A source object keeps the modification time in its metadata, because its own time is only that of its upload.
-        if original.etag.is_none() || !metadata.contains_key(TIME) {
-            metadata.insert(TIME.into(), time_of(original));
-        }
-        metadata.insert(VERSION.into(), version_of(original));
-        let upload = self.bucket.upload(&self.key(name)?, original.size, description)?;
-        Ok(Box::new(NewObject {
-            upload,
-            len: 0,
-            size: original.size,
-        }))
+        Ok(Box::new(NewObject::new(
+            &self.bucket,
+            &self.key(name)?,
+            source,
+            PutCondition::Always,
+        )?))
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
@@ -255,11 +302,12 @@ impl Directory for Prefix {
             return false;
         };
 
-        let has_time = metadata.get(TIME) == Some(&time_of(original));
-        // Earlier releases recorded only the time.
-        metadata.get(VERSION).map_or(has_time, |version| {
-            *version == version_of(original) && (has_time || original.etag.is_some())
-        })
+        if metadata.contains_key(VERSION) {
+            names_version(&metadata, original)
+        } else {
+            // Earlier releases recorded only the time.
+            metadata.get(TIME) == Some(&time_of(original))
+        }
     }
 }
 
@@ -295,10 +343,37 @@ impl Reader for Object {
     }
 }
 
-struct NewObject {
+/// An object that appears when it is finished. That fails with [`ErrorKind::AlreadyExists`] unless its condition holds.
+pub struct NewObject {
     upload: ForeignUpload,
+    condition: PutCondition,
     len: u64,
     size: u64,
+    tag: Option<Tag>,
+}
+
+impl NewObject {
+    /// Begins an object that will have the size and attributes of `source`.
+    pub fn new(bucket: &ForeignBucket, key: &str, source: &Opened, condition: PutCondition) -> Result<NewObject> {
+        let upload = bucket.upload(key, source.entry.size, description_of(key, source))?;
+        Ok(NewObject {
+            upload,
+            condition,
+            len: 0,
+            size: source.entry.size,
+            tag: None,
+        })
+    }
+
+    /// Holds all of the object in memory, and sends it in one request.
+    pub fn forbid_parts(&mut self) {
+        self.upload.forbid_parts();
+    }
+
+    /// The tag of the finished object, if the store has told one.
+    pub fn into_tag(self) -> Option<Tag> {
+        self.tag
+    }
 }
 
 #[async_trait]
@@ -315,7 +390,8 @@ impl Writer for NewObject {
 
     async fn finish(&mut self) -> Result<()> {
         self.write(self.size, Bytes::new()).await?;
-        self.upload.finish().await
+        self.tag = self.upload.finish(&self.condition).await?;
+        Ok(())
     }
 
     async fn abort(&mut self) {

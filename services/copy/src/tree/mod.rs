@@ -17,6 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use datastore::Description;
 use fs_client::Attr;
+use metadata::wire::types::NodeRef;
 use tokio::time::Instant;
 
 /// Begins the name of a file that is about to be renamed. The next run removes those that a killed one has left.
@@ -87,6 +88,11 @@ impl Entry {
         self.kind == Kind::Directory
     }
 
+    /// Its inode, if it is in the volume.
+    pub fn in_volume(&self) -> Option<&Attr> {
+        self.attr.as_deref()
+    }
+
     pub fn is_subvolume_root(&self) -> bool {
         self.attr.as_ref().is_some_and(|attr| attr.is_subvolume_root())
     }
@@ -136,6 +142,11 @@ pub trait Directory: Any + Send + Sync {
     /// False for an xattr that this user can neither set nor remove.
     fn can_set(&self, _name: &[u8]) -> bool {
         true
+    }
+
+    /// The directories from the volume's root down to this one. There are none in other trees.
+    fn way_in_volume(&self) -> &[NodeRef] {
+        &[]
     }
 
     /// True if GlobalFS encrypts the files here.

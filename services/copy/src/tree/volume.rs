@@ -18,6 +18,7 @@ use fs_client::{Attr, Client, Condition, Errno, FileKind};
 use metadata::wire::acl;
 use metadata::wire::op::{NewNode, RenameMode, SetAttr, SetTime, XattrCondition};
 use metadata::wire::publish::{FinalAttributes, OBJECT_XATTR, Stamp, unstamp};
+use metadata::wire::types::NodeRef;
 use rustix::process::{getegid, geteuid};
 
 use super::{
@@ -28,24 +29,28 @@ use super::{
 /// What stores answer for an object that was given no type.
 const NO_TYPE: [&str; 2] = ["binary/octet-stream", "application/octet-stream"];
 
-#[derive(Clone)]
 struct Volume {
     client: Client,
     dir: Attr,
+    /// The directories from the root down to this one.
+    way: Vec<NodeRef>,
     /// The copy includes all that was acknowledged at this time.
     began: Instant,
 }
 
 /// The volume's root directory.
 pub async fn root(client: &Client) -> fs_client::Result<Dir> {
+    let dir = client.stat("/").await?;
     Ok(Arc::new(Volume {
         client: client.clone(),
-        dir: client.stat("/").await?,
+        way: vec![dir.node()],
+        dir,
         began: Instant::now(),
     }))
 }
 
-fn entry(name: Bytes, attr: Attr) -> Entry {
+/// The entry of an inode with this name.
+pub fn entry(name: Bytes, attr: Attr) -> Entry {
     let kind = match attr.kind {
         FileKind::File => Kind::File,
         FileKind::Directory => Kind::Directory,
@@ -209,9 +214,12 @@ impl Directory for Volume {
         if !entry.is_directory() {
             return Err(ErrorKind::NotADirectory.into());
         }
+        let dir = attr_of(entry)?.clone();
         Ok(Arc::new(Volume {
-            dir: attr_of(entry)?.clone(),
-            ..self.clone()
+            client: self.client.clone(),
+            way: [&self.way[..], &[dir.node()]].concat(),
+            dir,
+            began: self.began,
         }))
     }
 
@@ -305,6 +313,10 @@ impl Directory for Volume {
             .names()
             .remove(self.dir.node(), &entry.name, entry.is_directory())
             .await?)
+    }
+
+    fn way_in_volume(&self) -> &[NodeRef] {
+        &self.way
     }
 
     fn is_encrypted(&self) -> bool {

@@ -17,6 +17,7 @@ use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::renewal::{CertificateWatcher, Stamps};
 use fs_client::connect::{self, ClientOptions};
+use health::status::imports::SourceList;
 use health::{explain, status};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
@@ -76,6 +77,7 @@ struct Documents {
     traffic: Kept,
     subvolumes: Kept,
     snapshots: Kept,
+    sources: Kept,
     caches: Kept,
     timeline: RefCell<Timeline>,
 }
@@ -114,6 +116,7 @@ impl Console {
             "/traffic.json" => self.kept(&kept.traffic, SEARCH_LASTS, traffic).await,
             "/subvolumes.json" => self.kept(&kept.subvolumes, SEARCH_LASTS, subvolumes).await,
             "/snapshots.json" => self.kept(&kept.snapshots, SEARCH_LASTS, snapshots).await,
+            "/sources.json" => self.kept(&kept.sources, STATUS_LASTS, sources).await,
             "/caches.json" => {
                 self.kept(&kept.caches, SEARCH_LASTS, async |_, cluster| {
                     self.caches(cluster).await
@@ -248,6 +251,10 @@ async fn subvolumes(client: &Client, cluster: &Cluster) -> Result<Value> {
 
 async fn snapshots(client: &Client, cluster: &Cluster) -> Result<Value> {
     Ok(json!({ "snapshots": snapshots::list(client).await?, "history": history::status(client, cluster).await? }))
+}
+
+async fn sources(client: &Client, cluster: &Cluster) -> Result<Value> {
+    Ok(json!(SourceList::ask(client, cluster, NODE_TIMEOUT * 2).await))
 }
 
 async fn traffic(client: &Client, cluster: &Cluster) -> Result<Value> {

@@ -152,6 +152,35 @@ function mirrors() {
   ];
 }
 
+function sourceTable({ sources, silent_groups }) {
+  const row = ({ name, url, state, bytes: needed, groups, unreadable_slices }) =>
+    [name, url, state, bytes(needed), groups.join(', ') || null, unreadable_slices ? mark('bad', 'some') : 'none known'];
+  return [
+    silent_groups.length ? note(`The figures lack the groups that do not answer: ${silent_groups.join(', ')}.`, 'warn') : null,
+    table(['source', 'bucket', 'state', 'not adopted', 'in groups', 'unreadable files'], sources.map(row), 'None. See `globalfs import --help`.'),
+  ];
+}
+
+function followTable({ sources }) {
+  const time = seconds => seconds < 2 ? '1 s' : span(seconds * 1000);
+  const some = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`;
+  const requests = ({ listings, reads }) => some(listings, 'listing') + (reads ? `, ${some(reads, 'read')}` : '');
+  const state = ({ node, problem, is_stale, failed, current_as_of_unix_s }) => !node ? mark('warn', 'unknown') : problem ? mark(is_stale ? 'bad' : 'warn', 'failing')
+    : is_stale ? mark('warn', 'behind') : current_as_of_unix_s == null ? 'first pass' : failed ? mark('warn', 'incomplete') : mark('good', 'current');
+  const figures = follow => [time(follow.age_seconds), requests(follow.requests_per_pass), requests(follow.requests_per_day),
+    count(follow.conflicts), mark(follow.failed ? 'warn' : null, count(follow.failed))];
+  const rows = sources.flatMap(({ name, follows }) => follows.map(follow => [follow.folder ? `${name}/${follow.folder}` : name, state(follow),
+    time(follow.effective_interval_seconds), ...follow.current_as_of_unix_s == null ? Array(5).fill(null) : figures(follow)]));
+  return [
+    table(['source and folder', 'state', 'every', 'age', 'requests per pass', 'requests per day', 'kept', 'failed'], rows.slice(0, ROWS_MAX),
+      'None. See `globalfs import --follow`.'),
+    rows.length > ROWS_MAX ? note(`\`globalfs source list\` shows all ${rows.length}.`) : null,
+    rows.length ? note('The files show all changes that are older than the age. Kept files were made or changed here.') : null,
+  ];
+}
+
+const sources = () => [loaded('Sources', 'sources', sourceTable), loaded('Followed imports', 'sources', followTable)];
+
 function snapshots() {
   const row = ({ name, time, expires_in_seconds, schedule }) =>
     [name, new Date(time).toLocaleString(), schedule, expires_in_seconds == null ? null : span(expires_in_seconds * 1000)];
@@ -226,6 +255,7 @@ export const VIEWS = {
   groups: { draw: groups, needs: [] },
   buckets: { draw: buckets, needs: ['subvolumes'] },
   mirrors: { draw: mirrors, needs: ['caches'] },
+  sources: { draw: sources, needs: ['sources'] },
   snapshots: { draw: snapshots, needs: ['snapshots'] },
   mounts: { draw: mounts, needs: [] },
   placements: { draw: placements, needs: ['traffic', 'placements'] },

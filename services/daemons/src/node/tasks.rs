@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use admin::Steward;
+use admin::{SourceFollower, Steward};
 use anyhow::Context;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
@@ -45,7 +45,7 @@ const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node that misses a peer or a bucket looks for a *successor*: a restore or a failover that has continued
 /// without the node.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_secs(15);
-/// The steward and the autopilot run the code of commands, which have a main thread's stack.
+/// The steward, the follower and the autopilot run the code of commands, which have a main thread's stack.
 const STEWARD_STACK_BYTES: usize = 8 << 20;
 
 /// The queue must absorb a burst: all machines fetch a new secret within a few seconds.
@@ -93,6 +93,7 @@ pub fn start(
     let reports = watch::Sender::default();
     let tasks = [
         Some(keep_promises(setup, client.clone(), registry.clone())?),
+        Some(follow_sources(setup, client.clone())?),
         Some(scrub(setup, registry.clone(), reports.subscribe())?),
         Some(probe_buckets(setup, node, client.clone(), registry.clone(), reports)?),
         Some(distribute_retention(setup, client.clone())),
@@ -396,14 +397,37 @@ fn keep_promises(setup: &Setup<'_>, client: Client, registry: Feed) -> Result<Ta
         .context("starting the steward")?;
 
     Ok(Box::new(move |node| {
-        leads.send_replace(
-            node.led_groups()
-                .iter()
-                .any(|group| group.id == fs_client::GroupId::GLOBAL),
-        );
+        leads.send_replace(leads_global(node));
         node.observe(|seen| seen.promises = counts.borrow().clone());
         Ok(())
     }))
+}
+
+/// Repeats the followed imports and checks the sources on a thread, while this node leads the global group.
+fn follow_sources(setup: &Setup<'_>, client: Client) -> Result<Task> {
+    let leads = watch::Sender::default();
+    let follower = SourceFollower::new(setup.me.clone(), client, setup.present.subscribe(), leads.subscribe());
+    let follower = Arc::new(follower);
+    let running = follower.clone();
+    let handle = setup.runtime.handle().clone();
+    std::thread::Builder::new()
+        .name("follower".into())
+        .stack_size(STEWARD_STACK_BYTES)
+        .spawn(move || handle.block_on(running.run()))
+        .context("starting the follower of sources")?;
+
+    Ok(Box::new(move |node| {
+        leads.send_replace(leads_global(node));
+        let sources = follower.statuses();
+        node.observe(|seen| seen.sources = sources);
+        Ok(())
+    }))
+}
+
+fn leads_global(node: &Node) -> bool {
+    node.led_groups()
+        .iter()
+        .any(|group| group.id == fs_client::GroupId::GLOBAL)
 }
 
 /// Lays out the replicas while this node leads the global group, on a thread. A server that has joined by a token also
@@ -438,11 +462,7 @@ fn run_cluster(setup: &Setup<'_>, node: &Node) -> Result<Task> {
         .context("starting the autopilot")?;
 
     Ok(Box::new(move |node| {
-        leads.send_replace(
-            node.led_groups()
-                .iter()
-                .any(|group| group.id == fs_client::GroupId::GLOBAL),
-        );
+        leads.send_replace(leads_global(node));
         node.observe(|seen| seen.layout = reports.borrow().clone());
         Ok(())
     }))

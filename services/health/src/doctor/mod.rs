@@ -7,6 +7,7 @@
 //! A *source* is an outside bucket whose objects were imported as files. The cluster's *roster* lists the machines that
 //! have joined by tokens, and the *chores*, work that the servers have yet to do.
 
+mod imports;
 mod losses;
 
 use std::collections::BTreeMap;
@@ -21,15 +22,15 @@ use futures::future::join_all;
 use maintenance::bucket_watch::sample;
 use maintenance_core::promise::BucketHealth;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::sources::SourceUse;
 use multicast::ids::GroupId;
 use serde::Serialize;
 use tokio::time::timeout;
 
+pub use self::imports::{Comparison, Hindrances};
 use self::losses::Losses;
 use crate::names::region_name;
 use crate::promises::{self, Assessment, Remedy, UnfinishedCommand, Verdict, some_of};
-use crate::sources::{Dependence, SourceReport};
+use crate::sources::Dependence;
 use crate::status::{self, GroupView, NodeReport, alarms, backup, certificates, clocks, links};
 
 /// The limit for each query, so that a silent node or group does not hold up the report.
@@ -102,6 +103,8 @@ pub struct Report {
     schema: u32,
     /// The worst [verdict](Verdict::name); `kept` if nothing is promised.
     pub verdict: &'static str,
+    /// Some imported files cannot be read, whatever the verdict is.
+    pub has_unreadable_imports: bool,
     /// The lines of the screen.
     pub points: Vec<Point>,
     promises: Vec<promises::Report>,
@@ -110,6 +113,16 @@ pub struct Report {
 
 /// Examines the cluster. With `probes`, the nodes first probe and sample the buckets anew.
 pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result<Report> {
+    examine_beside(client, cluster, probes, std::future::ready(Comparison::default())).await
+}
+
+/// As [`examine`], with a comparison of the imported files with their sources, which runs meanwhile.
+pub async fn examine_beside(
+    client: &Client,
+    cluster: &Cluster,
+    probes: bool,
+    comparing: impl Future<Output = Comparison>,
+) -> Result<Report> {
     let asking = async {
         match probes {
             // `true`: also look for a sample of the blobs.
@@ -139,8 +152,15 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
     // Which groups still need which sources. `false` accepts answers from replicas that lag.
     let importing = Dependence::ask(client, cluster, READ_TIMEOUT, false);
 
-    let (nodes, samples, places, history, gap, dependence) =
-        tokio::join!(asking, drawing, places(client), of_history(client), listing, importing);
+    let (nodes, samples, places, history, gap, dependence, comparison) = tokio::join!(
+        asking,
+        drawing,
+        places(client),
+        of_history(client),
+        listing,
+        importing,
+        comparing
+    );
     if nodes.iter().all(|node| node.answer.is_err()) {
         let problem = "no node answers: check that the nodes run, and that UDP reaches their ports from this machine";
         return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -167,17 +187,15 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 
     let mut points = of_promises(cluster, &assessment);
     points.extend(losses.points());
-    points.extend(
-        dependence
-            .reports(cluster)
-            .iter()
-            .map(|source| of_source(source, &dependence, &losses)),
-    );
+    let of_imports = imports::points(cluster, &dependence, &comparison);
+    let has_unreadable_imports = of_imports.iter().any(|point| point.severity == Severity::Problem);
+    points.extend(of_imports);
     points.extend([of_backup(cluster, &groups, gap), history]);
     points.extend(of_machines(cluster, &nodes, &groups, &assessment));
     Ok(Report {
         schema: 1,
         verdict: assessment.verdict().name(),
+        has_unreadable_imports,
         points,
         promises: assessment.reports(),
         unfinished_commands: assessment.commands(),
@@ -249,39 +267,6 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
         ));
     }
     points
-}
-
-/// What the loss of a source's objects would cost. Neither snapshots nor the backup protect against it.
-fn of_source(source: &SourceReport, dependence: &Dependence, losses: &Losses<'_>) -> Point {
-    const TOPIC: &str = "If a source changes";
-    let name = plain(&source.name);
-    let Some(url) = source.url.as_deref().map(plain) else {
-        let what = format!(
-            "{} cannot be read, because the cluster has lost source {name}",
-            source.describe_need()
-        );
-        return Point::concern(TOPIC, (true, what, Remedy::advice("Repeat its `globalfs import`.")));
-    };
-
-    if source.is_needed() {
-        let needs_source =
-            |known: &BTreeMap<String, SourceUse>| known.get(&source.name).is_some_and(SourceUse::is_needed);
-        let groups = dependence.by_group.iter().filter(|(_, known)| needs_source(known));
-        let places = losses.name(groups.map(|(group, _)| group));
-        let what = format!(
-            "imported files in {places} and their snapshots need {url}: {}",
-            source.describe_need()
-        );
-        return Point::warning(TOPIC, what, Remedy::command(&["source", "adopt", &source.name]));
-    }
-    if !dependence.silent_groups.is_empty() {
-        let what = format!(
-            "it is unknown whether group {} needs {url}",
-            some_of(dependence.silent_groups.clone())
-        );
-        return Point::warning(TOPIC, what, Remedy::advice("Start the nodes that are down."));
-    }
-    Point::good(TOPIC, format!("nothing needs {url}"))
 }
 
 /// Whether the backup could restore the files after the loss of all servers. `gap` describes a checkpoint that the

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::outage::Outage;
 use super::{
-    GroupView, NodeReport, backup, broken_buckets, certificates, clocks, clones, copies, halts, lag, links,
+    GroupView, NodeReport, backup, broken_buckets, certificates, clocks, clones, copies, halts, imports, lag, links,
     quarantined, voters,
 };
 use crate::names::region_name;
@@ -49,6 +49,7 @@ pub fn all(
     of_promises: Vec<Alarm>,
 ) -> Vec<Alarm> {
     let mut all = of_machines(cluster, nodes, groups);
+    all.extend(imports::unreadable_alarms(nodes));
     all.extend(of_promises);
     all.sort_by_key(|alarm| !alarm.is_problem);
     all
@@ -92,7 +93,7 @@ fn outdated_nodes<'a>(nodes: &'a [NodeReport<'_>]) -> Vec<&'a str> {
         .collect()
 }
 
-/// The findings that are not about promises.
+/// The findings that are neither about promises nor about unreadable imported files, which `doctor` examines itself.
 pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     list(cluster, nodes, groups, voters::alarms(cluster, groups))
 }
@@ -104,6 +105,7 @@ pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Group
         .into_iter()
         .chain(voters::pairs(cluster, groups));
     let mut alarms = list(cluster, nodes, groups, of_voters.collect());
+    alarms.extend(imports::unreadable_alarms(nodes));
     alarms.sort_by_key(|alarm| !alarm.is_problem);
     alarms
 }
@@ -136,6 +138,7 @@ fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], o
         .chain(of_voters)
         .chain(missing_keys(nodes))
         .chain(unusable_buckets(nodes))
+        .chain(imports::follow_alarms(nodes))
         .chain(certificates::alarms(cluster, nodes))
         .chain(warnings)
         .collect()

@@ -185,6 +185,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     );
     space::put_metrics(&mut text, nodes, groups);
     super::backup::put_metrics(&mut text, groups);
+    super::imports::put_metrics(&mut text, nodes);
     connectivity(&mut text, nodes);
     halts::put_metrics(&mut text, nodes);
     clocks::put_metrics(&mut text, nodes, groups);

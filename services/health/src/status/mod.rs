@@ -12,6 +12,7 @@ pub mod clones;
 pub mod copies;
 pub mod following;
 pub mod halts;
+pub mod imports;
 pub mod lag;
 pub mod links;
 pub mod metrics;

@@ -1,4 +1,4 @@
-//! Imports from two sources, beside all other steps of a simulated run with random faults. A *source* is a foreign
+//! Imports from three sources, beside all other steps of a simulated run with random faults. A *source* is a foreign
 //! bucket whose objects become files; to *adopt* it is to copy them into the cluster's own buckets. The *model* is the
 //! run's record of what each file should contain. `chance` takes thousandths.
 //!
@@ -7,6 +7,8 @@
 //!
 //! The owner of `live` overwrites and deletes objects at any time, also during an import. A read of such a file may
 //! fail, but must never return anything other than one whole version of its object.
+//!
+//! The third is a [lake](super::lake), whose files users change too.
 
 use std::collections::BTreeMap;
 use std::thread::{self, sleep};
@@ -17,6 +19,7 @@ use fs_client::{Durability, FileKind};
 use sim_engine::rng::Rnd;
 use sim_machine::cloud::Bucket;
 
+use super::lake::Lake;
 use super::operator::attempt;
 use super::world::World;
 use crate::fleet::REGIONS;
@@ -31,20 +34,22 @@ const LIVE_KEYS: u64 = 6;
 /// All versions have this size, so that only their ETags tell them apart.
 const OBJECT_BYTES: usize = 6000;
 
-/// The two sources, and what their owners have done.
+/// The sources, and what their owners have done.
 pub struct Imports {
     archive: Bucket,
     live: Bucket,
+    lake: Lake,
     /// The contents that each key of `live` has had, and whether the last is still there.
     versions: BTreeMap<String, (Vec<Bytes>, bool)>,
 }
 
 impl Imports {
-    pub fn new() -> Imports {
+    pub fn new(random: &mut Rnd) -> Imports {
         let archive = Bucket::create("archive", ELSEWHERE);
         Imports {
             archive,
             live: Bucket::create("live", ELSEWHERE),
+            lake: Lake::new(ELSEWHERE, random.chance(300)),
             versions: BTreeMap::new(),
         }
     }
@@ -54,10 +59,11 @@ impl Imports {
         if world.is_over {
             return Ok(());
         }
-        match random.below(5) {
+        match random.below(8) {
             0 | 1 => self.import_archive(world, random),
             2 | 3 => self.import_live(world, random),
-            _ => self.adopt_archive(world, random),
+            4 => self.adopt_archive(world, random),
+            _ => self.lake.go_on(world, random),
         }
     }
 

@@ -12,6 +12,7 @@ mod checks;
 pub mod commands;
 mod conditions;
 mod imports;
+mod lake;
 mod losses;
 mod model;
 mod operator;
@@ -137,8 +138,13 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
             shares_cache,
         },
     )?;
-    let has_imports = Rnd::new(seed, IMPORTS_STREAM).chance(350) && is_chosen(IMPORTS_STEP);
-    let mut imports = has_imports.then(Imports::new);
+    let imports_random = &mut Rnd::new(seed, IMPORTS_STREAM);
+    let has_imports = imports_random.chance(350) && is_chosen(IMPORTS_STEP);
+    let mut imports = if has_imports {
+        Some(Imports::new(imports_random))
+    } else {
+        None
+    };
 
     for (number, step) in plan(seed).into_iter().enumerate() {
         if is_chosen(number) && !world.is_over {

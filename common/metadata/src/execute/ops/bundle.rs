@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use multicast::ids::GroupId;
-use multicast::levels::ABSENCE_LEVEL;
+use multicast::levels::{ABSENCE_LEVEL, IMPORT_RECORDS_LEVEL};
 
 use super::copies::Reference;
 use crate::error::Error;
@@ -24,6 +24,7 @@ use crate::rows::store::Row;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::TAIL_ROWS_MAX;
 use crate::wire::contribution::{Contribution, InodeBundle, Rank};
+use crate::wire::footprint::key_inode;
 use crate::wire::outcome::Errno;
 use crate::wire::subvolume::Amount;
 use crate::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
@@ -227,7 +228,7 @@ impl Namespace<'_> {
     }
 
     /// The rest of `arrive`, for an inode whose extents are here already. `attr` has its new home.
-    pub(super) fn take_in(&mut self, bundle: &InodeBundle, attr: Attr) -> Result<(), Error> {
+    pub(super) fn take_in(&mut self, bundle: &InodeBundle, mut attr: Attr) -> Result<(), Error> {
         let ino = attr.ino;
         if let Some(target) = &bundle.target {
             self.put(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
@@ -245,6 +246,13 @@ impl Namespace<'_> {
         }
         if attr.kind == FileKind::Directory {
             self.unload_entries(bundle)?;
+        }
+        if self.level >= IMPORT_RECORDS_LEVEL && attr.is_detached() {
+            self.protect_slices(&attr, 0)?;
+        }
+        if self.level >= IMPORT_RECORDS_LEVEL && attr.has_records() {
+            attr.set_records_elsewhere(true);
+            self.changes.outdated.push(key_inode(ino));
         }
 
         // The inode may have lived here before.

@@ -36,6 +36,8 @@ pub(crate) struct FileEdit<'n, 's> {
     /// The blobs of new pieces, whose copies `finish` requests. Even the remainder of a cut piece counts: its new key
     /// may lie in the part that the scan for a changed policy has passed.
     added: BTreeMap<BlobId, BlobRef>,
+    /// The slices of imported objects of which the file has lost a piece.
+    cut_slices: Vec<BlobId>,
     /// The bytes of each blob that the file has lost, less those that it has gained.
     lost_bytes: BTreeMap<BlobId, i64>,
     changes: PieceChanges,
@@ -59,6 +61,7 @@ impl<'n, 's> FileEdit<'n, 's> {
             is_untouched,
             references,
             added,
+            cut_slices: Vec::new(),
             lost_bytes,
             changes,
         }
@@ -249,12 +252,19 @@ impl<'n, 's> FileEdit<'n, 's> {
         for (blob, change) in &self.references {
             let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
             if let Some(added) = self.added.get(blob).filter(|_| is_referenced) {
-                self.namespace.want_copies(added, &policy, Reference::Written)?;
+                if self.row.attr.is_detached() && added.slice().is_some() {
+                    self.namespace.want_adoption(added, &policy)?;
+                } else {
+                    self.namespace.want_copies(added, &policy, Reference::Written)?;
+                }
             }
             // Lost bytes are wasted only in a blob that stays.
             if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
                 self.changes.wear.wasted_bytes += u64::try_from(*lost).unwrap_or(0);
             }
+        }
+        for slice in &self.cut_slices {
+            self.namespace.give_up_if_only_past(*slice)?;
         }
         if let Some(ends) = &self.changed_ends {
             self.namespace.note_stale_extents(&self.row, ends)?;
@@ -307,6 +317,9 @@ impl<'n, 's> FileEdit<'n, 's> {
             Source::Zero => {}
             Source::Blob(range) => {
                 *self.references.entry(range.blob.id).or_default() -= 1;
+                if range.blob.slice().is_some() {
+                    self.cut_slices.push(range.blob.id);
+                }
                 *self.lost_bytes.entry(range.blob.id).or_default() += (piece.end - piece.start) as i64;
             }
             Source::Inline(bytes) => {

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL};
+use multicast::levels::{ENFORCEMENT_LEVEL, IMPORT_RECORDS_LEVEL, REGISTRY_LEVEL};
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -24,6 +24,7 @@ use crate::rows::copies::{self, BlobCopies, RegionCopy};
 use crate::rows::history::references;
 use crate::rows::keys::{self, Slot};
 use crate::rows::pieces::pieces_from;
+use crate::rows::sources::Standing;
 use crate::rows::{self, BlobRow};
 use crate::wire::copies::{
     BACKFILL, Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue,
@@ -144,8 +145,12 @@ impl Namespace<'_> {
                 ..
             } = rows::decode(&key, &value)?
             {
-                // A substitute also stands in where a file's own policy names the lost region.
-                let ino = keys::number_at(&key, 1).map(InodeId).filter(|_| has_substitutes);
+                // A substitute also stands in where a file's own policy names the lost region. And a slice may have
+                // been exempt from that policy so far.
+                let may_be_exempt = self.level >= IMPORT_RECORDS_LEVEL && range.blob.slice().is_some();
+                let ino = keys::number_at(&key, 1)
+                    .map(InodeId)
+                    .filter(|_| has_substitutes || may_be_exempt);
                 let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
                 let own = file
                     .map(|file| self.inode_policy(&file.attr))
@@ -159,15 +164,9 @@ impl Namespace<'_> {
 
     /// Sets an inode's policy, and applies it to some of a file's pieces from an offset on.
     pub(crate) fn set_inode_data(&mut self, node: NodeRef, policy: &InodePolicy, from: u64) -> OpResult<Done> {
-        let mut row = self.subject(node)?;
+        let row = self.subject(node)?;
         if self.inode_policy(&row.attr)? != *policy {
-            row.attr.set_waits_for_copies(policy.sync > 0);
-            self.put_inode(&row)?;
-            let name = Bytes::from_static(POLICY_XATTR);
-            match policy.regions.is_empty() {
-                true => self.remove_xattr(self.now, node, &name)?,
-                false => self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)?,
-            };
+            self.put_inode_policy(node, policy)?;
         }
 
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
@@ -193,6 +192,19 @@ impl Namespace<'_> {
             upto: page.last().map_or(from, |piece| piece.end),
             end: page.len() < step,
         })
+    }
+
+    /// Replaces an inode's policy, without applying it to any piece.
+    pub(super) fn put_inode_policy(&mut self, node: NodeRef, policy: &InodePolicy) -> OpResult<Done> {
+        let mut row = self.subject(node)?;
+        row.attr.set_waits_for_copies(policy.sync > 0);
+        self.put_inode(&row)?;
+        let name = Bytes::from_static(POLICY_XATTR);
+        if policy.regions.is_empty() {
+            self.remove_xattr(self.now, node, &name)
+        } else {
+            self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)
+        }
     }
 
     /// Gives up the pinned copies of a blob that the only file which uses it does not ask for.
@@ -230,6 +242,9 @@ impl Namespace<'_> {
     /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
     /// that `own` names, and forgets those that no policy wants.
     pub(super) fn want_copies(&mut self, blob: &BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+        if !self.subject_to_policies(blob, own, how)? {
+            return Ok(());
+        }
         let source_state = self.state_if_unadopted(blob)?;
         let is_adopting = source_state.is_some_and(|state| state != SourceState::Open);
 
@@ -285,6 +300,17 @@ impl Namespace<'_> {
 
         self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
         self.forget_unwanted(blob, &group, &suspensions)
+    }
+
+    /// As `want_copies`, for a slice of a detached file, which its origin's bucket must get too.
+    pub(super) fn want_adoption(&mut self, slice: &BlobRef, own: &InodePolicy) -> Result<(), Error> {
+        self.end_exemption(slice.id)?;
+        let origin = slice.id.origin;
+        // The bytes are a user's now, so they do not wait behind the copies of whole imports.
+        if self.state_if_unadopted(slice)?.is_some() && self.copies_of(slice.id)?.get(origin).is_none() {
+            self.request(slice, origin, (Queue::New, 0), false)?;
+        }
+        self.want_copies(slice, own, Reference::Written)
     }
 
     /// Forgets the copies that neither the regions of the `group`'s policy nor any file's policy ask for. Nothing
@@ -501,8 +527,15 @@ impl Namespace<'_> {
             return self.enqueue(direction, Queue::Failed, pause_ms, &copy);
         }
         self.set_slot(report.blob, direction.target, None)?;
-        if direction.target == direction.origin {
-            self.forget_slice(report.blob)?;
+        if copy.task.blob.slice().is_some() {
+            self.note_readable(report.blob)?;
+        }
+        if direction.target == direction.origin
+            && let Some(adopted) = self.forget_slice(report.blob)?
+            && matches!(adopted.standing, Standing::Exempt | Standing::Gone)
+        {
+            // It is an ordinary blob from now on, and lacks the copies that it was spared.
+            self.want_copies(&copy.task.blob, &InodePolicy::default(), Reference::Scanned)?;
         }
         // Copies of the slice may have been kept only until there was this one.
         if copy.task.blob.slice().is_some() {

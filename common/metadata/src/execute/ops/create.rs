@@ -87,6 +87,7 @@ impl Namespace<'_> {
         self.account(&attr, Amount::INODE)?;
         let mut row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
         if !changes.is_empty() {
+            self.detach_for_write(&mut row, changes)?;
             row = self.put_content(now, row, 0, changes, 0)?;
         }
         self.put_new(keys::inode(*ino), rows::encode(&row))?;
@@ -156,6 +157,35 @@ impl Namespace<'_> {
         let row = self.put_content(now, row, 0, &content.changes, 0)?;
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         Ok(row.attr.node())
+    }
+
+    /// Creates a symbolic link with the owner of `content`. The caller must give it its name in `dir`.
+    pub(super) fn create_symlink(
+        &mut self,
+        now: TimeNs,
+        dir: &Attr,
+        target: &Bytes,
+        content: &NewContent,
+    ) -> OpResult<NodeRef> {
+        self.check_room_for_inode(dir)?;
+        let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
+        let as_if = FsOp::Create {
+            parent: dir.node(),
+            name: Bytes::new(),
+            node: NewNode::Symlink { target: target.clone() },
+            mode: 0o777,
+            uid: content.uid,
+            gid: content.gid,
+            home: self.group,
+        };
+        let attr = new_attr(&as_if, ino, &ParentFacts::of(dir), now)
+            .ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
+        let node = attr.node();
+        self.note_number(ino)?;
+        self.account(&attr, Amount::INODE)?;
+        self.put_new(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
+        self.put_new(keys::inode(ino), rows::encode(&InodeRow::new(attr)))?;
+        Ok(node)
     }
 
     /// Creates a character device 0/0, which overlayfs reads as a deleted name.

@@ -113,7 +113,7 @@ impl Namespace<'_> {
         match deferred {
             DeferredDelete::Inode(row) => {
                 let (row, mut removed) = self.drain_content(*row, 0, limit)?;
-                for kind in [keys::XATTR, keys::STALE_COPY] {
+                for kind in [keys::XATTR, keys::STALE_COPY, keys::IMPORT_RECORD] {
                     removed += self.remove_some(kind, ino, limit - removed)?;
                 }
                 if removed < limit {

@@ -173,6 +173,10 @@ impl Namespace<'_> {
         {
             return Ok(None);
         }
+        // A change detaches such a file. A mount's copy could not tell, because it has no extents.
+        if self.is_unchanged_import(&row)? {
+            return Ok(None);
+        }
         // An inode is not leased while some of its rows still await deferred deletion.
         Ok(self.deferred(ino)?.is_none().then_some(row))
     }

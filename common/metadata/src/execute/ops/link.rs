@@ -26,8 +26,10 @@ impl Namespace<'_> {
         part: &mut Contribution,
     ) -> Result<(), Error> {
         if node.home == self.group {
-            let checked = self.check_linkable(node);
-            part.facts.nodes.extend(note(&mut part.refusals, checked)?);
+            let checked = self.linkable_row(node);
+            if let Some(row) = note(&mut part.refusals, checked)? {
+                part.facts.nodes.push(self.attr_for_new_name(&row)?);
+            }
         }
         if parent.home == self.group {
             let checked = self
@@ -41,6 +43,10 @@ impl Namespace<'_> {
     }
 
     pub(super) fn check_linkable(&self, node: NodeRef) -> OpResult<Attr> {
+        Ok(self.linkable_row(node)?.attr)
+    }
+
+    fn linkable_row(&self, node: NodeRef) -> OpResult<InodeRow> {
         let row = self.subject(node)?;
         // A file that was created without a name may get one, but a removed file may not.
         if row.attr.nlink == 0 && !row.is_nameless() {
@@ -52,7 +58,7 @@ impl Namespace<'_> {
         if row.attr.nlink >= LINKS_MAX {
             return Err(EarlyExit::errno(Rank::Limit, Errno::TooManyLinks));
         }
-        Ok(row.attr)
+        Ok(row)
     }
 
     pub(crate) fn apply_link(
@@ -65,6 +71,10 @@ impl Namespace<'_> {
         let Some(attr) = agreement.facts.node(node.ino).cloned() else {
             return Ok(None);
         };
+        // This comes first, because the agreed attributes have the flag already.
+        if node.home == self.group {
+            self.detach_renamed(node.ino)?;
+        }
         let attr = self.put_linked(attr, agreement.time)?;
         if parent.home == self.group {
             self.insert_entry(parent.ino, name, node, 0, agreement.time)?;

@@ -2,10 +2,11 @@
 //! function gives each group's refusals and facts, and writes nothing. If no group has refused, its `apply_` function
 //! writes each group's own part.
 //!
-//! Four files have names that need a word:
+//! Five files have names that need a word:
 //!
 //! - `birth`: the counters that number a new inode whose name lives in another group.
 //! - `census`: counts the references to blobs that only history keeps.
+//! - `detaching`: gets an imported file bytes of its own when a user changes it.
 //! - `folding`: moves the content of a small new file from the metadata into a blob.
 //! - `numbers`: reserves inode numbers, which clients assign to files before the group knows of them.
 
@@ -22,10 +23,12 @@ mod copies;
 mod coverage;
 mod create;
 mod deferred;
+mod detaching;
 mod entry;
 mod file_transfer;
 mod folding;
 mod grant;
+mod imports;
 mod indexing;
 mod lease;
 mod link;

@@ -12,7 +12,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use multicast::LockedKeys;
 use multicast::ids::SessionId;
-use multicast::levels::HOLDERS_LEVEL;
+use multicast::levels::{HOLDERS_LEVEL, IMPORT_RECORDS_LEVEL};
 
 use super::content::FileEdit;
 use crate::error::Error;
@@ -202,7 +202,9 @@ impl Namespace<'_> {
             self.remove(&departing)?;
         }
         let rows = row.extents.saturating_add(u64::from(row.attr.xattrs));
-        if was_departing || rows > at_once as u64 || self.deferred(ino)?.is_some() {
+        let keeps_records =
+            self.level >= IMPORT_RECORDS_LEVEL && row.attr.has_records() && !self.drop_records(ino, at_once)?;
+        if was_departing || keeps_records || rows > at_once as u64 || self.deferred(ino)?.is_some() {
             return self.defer_delete(ino, &DeferredDelete::Inode(Box::new(row)));
         }
 

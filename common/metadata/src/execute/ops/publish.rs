@@ -37,7 +37,7 @@ impl Namespace<'_> {
     }
 
     /// Checks that the name has the expected target, or is free if none is expected. Returns the directory.
-    fn check_expected_name(
+    pub(super) fn check_expected_name(
         &self,
         Publish {
             parent, name, replaced, ..
@@ -51,7 +51,7 @@ impl Namespace<'_> {
         }
     }
 
-    fn check_replaced(&self, replaced: Replaced) -> OpResult<Attr> {
+    pub(super) fn check_replaced(&self, replaced: Replaced) -> OpResult<Attr> {
         let attr = self.check_removable(replaced.node)?;
         match replaced.data_version.is_none_or(|version| version == attr.data_version) {
             true => Ok(attr),
@@ -86,7 +86,10 @@ impl Namespace<'_> {
     }
 
     pub(crate) fn publish_new(&mut self, now: TimeNs, session: SessionId, publish: &Publish) -> OpResult<Done> {
-        let content @ NewContent { attributes, .. } = publish
+        if let Some(imported) = publish.imported() {
+            return self.publish_import(now, session, publish, imported);
+        }
+        let content = publish
             .new_content()
             .ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
         let dir = self.check_expected_name(publish)?;
@@ -94,17 +97,23 @@ impl Namespace<'_> {
             .replaced
             .map(|replaced| self.check_replaced(replaced))
             .transpose()?;
-        let node = self.create_filled(now, &dir, content)?;
-        self.set_attr(now, node, &attributes.set)?;
-        for (name, value) in attributes.xattrs_of(&self.owned_inode(node.ino)?.attr) {
-            self.set_xattr(now, node, &name, &value, XattrCondition::Any)?;
-        }
+        let node = self.create_complete(now, &dir, content)?;
         // This comes last: the replaced file may become an orphan, and a refusal would not undo the notices of that.
         Ok(self.put_name(now, session, publish, self.owned_inode(node.ino)?.attr, old)?)
     }
 
+    /// Creates a file with its content and its final attributes. The caller must give it its name in `dir`.
+    pub(super) fn create_complete(&mut self, now: TimeNs, dir: &Attr, content: &NewContent) -> OpResult<NodeRef> {
+        let node = self.create_filled(now, dir, content)?;
+        self.set_attr(now, node, &content.attributes.set)?;
+        for (name, value) in content.attributes.xattrs_of(&self.owned_inode(node.ino)?.attr) {
+            self.set_xattr(now, node, &name, &value, XattrCondition::Any)?;
+        }
+        Ok(node)
+    }
+
     /// This group's part of passing the name from `old` to `file`.
-    fn put_name(
+    pub(super) fn put_name(
         &mut self,
         now: TimeNs,
         session: SessionId,

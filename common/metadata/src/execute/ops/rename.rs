@@ -231,7 +231,12 @@ impl Namespace<'_> {
         if rename.source.home == self.group {
             let checked = self.subject(rename.source);
             if let Some(row) = note(&mut part.refusals, checked)? {
-                part.facts.nodes.push(row.attr);
+                let attr = if rename.is_idle() {
+                    row.attr
+                } else {
+                    self.attr_for_new_name(&row)?
+                };
+                part.facts.nodes.push(attr);
                 self.add_bundle(rename.source, rename.to_parent.home, part)?;
             }
         }
@@ -244,7 +249,7 @@ impl Namespace<'_> {
         if rename.exchanges() {
             let checked = self.subject(target);
             if let Some(row) = note(&mut part.refusals, checked)? {
-                part.facts.nodes.push(row.attr);
+                part.facts.nodes.push(self.attr_for_new_name(&row)?);
                 self.add_bundle(target, rename.from_parent.home, part)?;
             }
             return Ok(());
@@ -413,6 +418,7 @@ impl Namespace<'_> {
             }
             if let Some(bundle) = agreement.facts.bundle(node.ino).filter(|_| attr.home == self.group) {
                 self.arrive(bundle, attr.clone(), agreement.time)?;
+                self.detach_renamed(node.ino)?;
             }
             return Ok(());
         }
@@ -427,6 +433,7 @@ impl Namespace<'_> {
             row.attr.parent = attr.parent;
         }
         self.touch(agreement.time).changed(&mut row.attr);
-        self.put_inode(&row)
+        self.put_inode(&row)?;
+        self.detach_renamed(node.ino)
     }
 }

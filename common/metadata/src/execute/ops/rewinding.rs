@@ -69,7 +69,10 @@ pub fn rewind(
     pass.each(keys::PAST, |namespace, key, value| {
         namespace.bring_back(key, value, moment, &mut previous)
     })?;
-    for kind in [keys::INODE, keys::FORWARD, keys::LOGGED].into_iter().chain(CONTENTS) {
+    for kind in [keys::INODE, keys::FORWARD, keys::LOGGED, keys::IMPORT_RECORD]
+        .into_iter()
+        .chain(CONTENTS)
+    {
         pass.each(kind, |namespace, key, value| match past::since(key, value) > moment {
             true => namespace.remove_with_reference(key, value),
             false => Ok(()),

@@ -1,6 +1,7 @@
 //! chmod(2), chown(2), truncate(2), utimensat(2).
 
 use super::content::FileEdit;
+use super::imports::refuse_displaced;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::DeferredDelete;
@@ -18,6 +19,7 @@ impl Namespace<'_> {
         }
         if let Some(size) = set.size {
             require_file(&row)?;
+            refuse_displaced(&row.attr)?;
             row = self.truncate(row, size)?;
             self.touch(now).modified(&mut row);
         }
@@ -76,6 +78,7 @@ impl Namespace<'_> {
             // The file must not grow over extents that an earlier truncation has not deleted yet.
             self.check_cut(&row, size)?;
         }
+        let detaches = size != before && size > 0 && self.is_unchanged_import(&row)?;
         let mut edit = FileEdit::new(self, row);
         // This also frees space that was preallocated beyond the end.
         let taken = edit.clear_some(size, u64::MAX, limit)?;
@@ -87,6 +90,10 @@ impl Namespace<'_> {
         }
         row.attr.size = size;
         row.attr.data_version += u64::from(size != before);
+        // This follows the cut, so that only what is left of an imported object is fetched.
+        if detaches {
+            self.detach(&mut row.attr)?;
+        }
         Ok(row)
     }
 }

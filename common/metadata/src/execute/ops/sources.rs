@@ -10,15 +10,24 @@
 //!
 //! A source's object may be deleted at any time, so any copy of its slices may be the last. A group therefore never
 //! forgets all copies of a slice that it refers to. When a file moves, the group tells the new group where they are.
+//!
+//! Whoever finds that an object is gone reports its slices. Those of files are *unreadable*, which operators are told
+//! and which makes a followed import refresh the files. Those of past versions can never be had again, so the group
+//! gives them up: they would otherwise keep the source needed, and fail as pending copies, for as long as history lasts.
 
 use std::collections::BTreeMap;
 
+use multicast::levels::IMPORT_RECORDS_LEVEL;
+
+use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::sources::{self, Unadopted};
-use crate::rows::{self, BlobRow, keys};
+use crate::rows::history::references;
+use crate::rows::sources::{self, Standing, Unadopted};
+use crate::rows::{self, BlobRow, copies, keys};
 use crate::wire::contribution::Rank;
+use crate::wire::copies::InodePolicy;
 use crate::wire::outcome::{Done, Errno, Fact};
 use crate::wire::sources::{SourceChange, SourceState, SourceUse};
 use crate::wire::types::{BlobId, BlobRef};
@@ -49,7 +58,9 @@ impl Namespace<'_> {
         if topology < before.topology {
             return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
         }
-        if state == SourceState::Removed && before.is_needed() {
+        // From level 9 on the sender has looked for slices that are between two groups.
+        let may_be_in_transit = self.level < IMPORT_RECORDS_LEVEL && before.departed > 0;
+        if state == SourceState::Removed && (before.is_needed() || may_be_in_transit) {
             return Err(EarlyExit::errno(Rank::Limit, Errno::Busy));
         }
 
@@ -119,7 +130,11 @@ impl Namespace<'_> {
         let row = Unadopted {
             source: source.clone(),
             content_len: blob.content_len(),
-            has_departed: false,
+            standing: if slice.is_exempt {
+                Standing::Exempt
+            } else {
+                Standing::Needed
+            },
         };
         self.put_unadopted(blob.id, &row)
     }
@@ -128,15 +143,97 @@ impl Namespace<'_> {
     /// unadopted slice keeps counting, as *departed*.
     pub(super) fn release_slice(&mut self, blob: BlobId, beyond: bool) -> Result<(), Error> {
         match self.forget_slice(blob)? {
-            Some(row) if beyond => self.put_unadopted(
+            Some(row) if beyond && row.standing != Standing::Gone => self.put_unadopted(
                 blob,
                 &Unadopted {
-                    has_departed: true,
+                    standing: Standing::Departed,
                     ..row
                 },
             ),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// False for a slice that is to get no copies. `own` is the policy of a file that refers to it. Also ends a standing
+    /// that no longer fits.
+    pub(super) fn subject_to_policies(
+        &mut self,
+        blob: &BlobRef,
+        own: &InodePolicy,
+        how: Reference,
+    ) -> Result<bool, Error> {
+        if blob.slice().is_none() {
+            return Ok(true);
+        }
+        let Some(row) = sources::unadopted(self.store, blob.id)? else {
+            return Ok(true);
+        };
+        match row.standing {
+            Standing::Needed | Standing::Departed => return Ok(true),
+            Standing::Exempt => {
+                // `sync` promises that the cluster has the bytes, and an adoption ends with the source.
+                if own.sync == 0 && sources::source_use(self.store, &row.source)?.state == SourceState::Open {
+                    return Ok(false);
+                }
+            }
+            Standing::Gone if how == Reference::Scanned => return Ok(false),
+            // A past version was restored.
+            Standing::Gone => self.put(keys::unreadable(blob.id), rows::encode(blob))?,
+        }
+        self.set_standing(blob.id, row, Standing::Needed)?;
+        Ok(true)
+    }
+
+    /// Lets data policies apply to a slice that was imported with `--no-copies`.
+    pub(super) fn end_exemption(&mut self, blob: BlobId) -> Result<(), Error> {
+        match sources::unadopted(self.store, blob)? {
+            Some(row) if row.standing == Standing::Exempt => self.set_standing(blob, row, Standing::Needed),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Takes the report that a slice's object is gone. It does not count while a bucket is known to have the slice.
+    pub(super) fn note_gone(&mut self, blob: &BlobRef) -> Result<(), Error> {
+        let Some(row) = sources::unadopted(self.store, blob.id)? else {
+            return Ok(());
+        };
+        let has_copy = !copies::places(self.store, blob.id)?.stored.is_empty();
+        if blob.slice().is_none() || row.standing == Standing::Departed || has_copy {
+            return Ok(());
+        }
+        // The restore of a backup makes past versions present without an update of their files.
+        if row.standing == Standing::Gone && references::live(self.store, blob.id)? > 0 {
+            return self.want_copies(blob, &InodePolicy::default(), Reference::Written);
+        }
+        self.put(keys::unreadable(blob.id), rows::encode(blob))?;
+        self.give_up_if_only_past(blob.id)
+    }
+
+    /// Gives up an unreadable slice to which no file refers any more.
+    pub(super) fn give_up_if_only_past(&mut self, blob: BlobId) -> Result<(), Error> {
+        if self.store.get(&keys::unreadable(blob))?.is_none() || references::live(self.store, blob)? > 0 {
+            return Ok(());
+        }
+        self.note_readable(blob)?;
+        self.forget_copies(blob)?;
+        match sources::unadopted(self.store, blob)? {
+            Some(row) => self.set_standing(blob, row, Standing::Gone),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes a slice from the unreadable ones, if it is among them.
+    pub(super) fn note_readable(&mut self, blob: BlobId) -> Result<(), Error> {
+        let key = keys::unreadable(blob);
+        if self.store.get(&key)?.is_some() {
+            self.remove(&key)?;
+        }
+        Ok(())
+    }
+
+    fn set_standing(&mut self, blob: BlobId, row: Unadopted, standing: Standing) -> Result<(), Error> {
+        self.count_slice(&row, -1)?;
+        self.put_unadopted(blob, &Unadopted { standing, ..row })
     }
 
     /// The state of a blob's source, if the blob is an unadopted slice.
@@ -155,6 +252,7 @@ impl Namespace<'_> {
             return Ok(None);
         };
         self.remove(&keys::unadopted(blob))?;
+        self.note_readable(blob)?;
         self.count_slice(&row, -1)?;
         Ok(Some(row))
     }
@@ -167,11 +265,13 @@ impl Namespace<'_> {
     /// Adds a slice to its source's totals, or with a `sign` of -1 takes it out.
     fn count_slice(&mut self, row: &Unadopted, sign: i64) -> Result<(), Error> {
         let mut totals = sources::source_use(self.store, &row.source)?;
-        if row.has_departed {
-            totals.departed = totals.departed.saturating_add_signed(sign);
-        } else {
-            totals.slices = totals.slices.saturating_add_signed(sign);
-            totals.bytes = totals.bytes.saturating_add_signed(sign * i64::from(row.content_len));
+        match row.standing {
+            Standing::Needed | Standing::Exempt => {
+                totals.slices = totals.slices.saturating_add_signed(sign);
+                totals.bytes = totals.bytes.saturating_add_signed(sign * i64::from(row.content_len));
+            }
+            Standing::Departed => totals.departed = totals.departed.saturating_add_signed(sign),
+            Standing::Gone => {}
         }
         self.put(keys::source(&row.source), rows::encode(&totals))
     }

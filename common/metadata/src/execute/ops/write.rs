@@ -11,6 +11,7 @@
 use multicast::levels::ACCESS_LEVEL;
 
 use super::content::FileEdit;
+use super::imports::refuse_displaced;
 use super::setattr::{kill_privileges, require_file};
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
@@ -40,12 +41,18 @@ impl Namespace<'_> {
         else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
-        let row = self.subject(*node)?;
+        let mut row = self.subject(*node)?;
         require_file(&row)?;
         let base = match at {
-            WriteAt::Offsets => 0,
+            WriteAt::Offsets | WriteAt::Filling | WriteAt::Claiming => 0,
             WriteAt::End => row.attr.size,
         };
+        let changes_content = !changes.is_empty() || base.saturating_add(*size_min) > row.attr.size;
+        if *at == WriteAt::Claiming || (changes_content && *at != WriteAt::Filling) {
+            refuse_displaced(&row.attr)?;
+            self.detach_for_write(&mut row, changes)?;
+        }
+        row.attr.data_version += u64::from(*at == WriteAt::Claiming);
         let mut row = self.put_content(now, row, base, changes, *size_min)?;
         if let Some(mtime) = *mtime {
             row.attr.set_modified(mtime, false);

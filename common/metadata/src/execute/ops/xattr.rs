@@ -20,7 +20,7 @@ use crate::wire::validate::{XATTRS_BYTES_MAX, XATTRS_MAX};
 use crate::wire::values::InodeRow;
 
 /// The xattr that holds a file's capabilities.
-const CAPABILITIES: &[u8] = b"security.capability";
+pub(super) const CAPABILITIES: &[u8] = b"security.capability";
 
 impl Namespace<'_> {
     pub(crate) fn set_xattr(

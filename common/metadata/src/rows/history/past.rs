@@ -22,10 +22,11 @@ const HEAD: usize = 9;
 
 /// True for the rows that history keeps: those that make up what programs see of an inode, and the `LOGGED` row. That
 /// row names the region whose bucket must get a file's content, while the content is still only in the metadata.
+/// The records of imports are kept too: after a restore, a record that is newer than its directory would hide an object.
 pub(crate) fn is_versioned(key: &[u8]) -> bool {
     matches!(
         key.first(),
-        Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED))
+        Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED | keys::IMPORT_RECORD))
     )
 }
 

@@ -345,6 +345,9 @@ impl Welcome {
             } => owners.check_new(&NewNode::CharDevice { rdev: 0 }, 0, *uid, *gid),
             FsOp::SetAttr { node, set } | FsOp::WriteAndSet { node, set, .. } => owners.check_set(node.kind, set),
             FsOp::SetXattr { name, .. } | FsOp::RemoveXattr { name, .. } => owners.check_xattr(name),
+            FsOp::Publish(publish) if publish.imported().is_some() => {
+                return require(false, "tenants may not import");
+            }
             FsOp::Publish(publish) => publish
                 .new_content()
                 .map_or(Ok(()), |content| check_published(owners, content)),
@@ -380,6 +383,7 @@ impl Welcome {
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. }
             | FsOp::Register(_)
+            | FsOp::Import { .. }
             | FsOp::Access(_) => return require(false, "tenants may not send this update"),
         };
         require(
