@@ -199,7 +199,7 @@ build_packages() { # directory
   if [ ! -x "$tools/wheels/bin/maturin" ]; then
     packages python3-venv
     python3 -m venv "$tools/wheels"
-    "$tools/wheels/bin/pip" install --quiet 'maturin>=1.9,<2' wheel
+    "$tools/wheels/bin/pip" install --quiet 'maturin>=1.17,<2' wheel
   fi
   PATH=$tools/wheels/bin:$PATH packaging/portable/build "$package" "$built/libglobalfs_native.so" "$1"
 }
@@ -229,21 +229,21 @@ package() { # architecture
 
 test_package() { # systemd or kubernetes, pytest's arguments
   [ "$(id -u)" -eq 0 ] || { say "./x $1 needs root"; exit 2; }
-  local prepared=$tools/prepared go=
+  local prepared=$tools/prepared
   setup_build
   setup_clients
   packages mmdebstrap iproute2 procps curl
   command -v micromamba >/dev/null || { say "install micromamba first: Kubernetes and MinIO come from conda-forge"; exit 3; }
   if [ "$1" = kubernetes ]; then
     packages containerd containernetworking-plugins iptables buildah
-    go=$(recent_go)
+    require_program go 'Go 1.27'
   else
     packages systemd-container
   fi
   say "building the package and the images"
   rm -rf "$prepared/dist"
   build_packages "$prepared/dist"
-  GO=$go packaging/tests/prepare "$1" "$prepared"
+  packaging/tests/prepare "$1" "$prepared"
 
   # Each file gets namespaces of its own. Exit code 5 means that the arguments select none of its tests.
   local file status=5
@@ -312,7 +312,7 @@ lint_scripts() {
     "$tools/python/bin/pip" install --quiet ruff==$ruff_version mypy==$mypy_version
     touch "$tools/python/ruff-$ruff_version-mypy-$mypy_version"
   fi
-  "$tools/python/bin/ruff" check --no-cache "${python[@]}"
+  "$tools/python/bin/ruff" check --no-cache --target-version py315 "${python[@]}"
   # They import unlinted scripts.
   [ ${#sources[@]} -eq 0 ] ||
     "$tools/python/bin/mypy" --strict --follow-imports silent --allow-untyped-calls --cache-dir "$CARGO_TARGET_DIR/mypy" "${sources[@]}"

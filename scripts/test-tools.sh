@@ -6,8 +6,7 @@
 nextest_version=0.9.132
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
-csi_sanity_version=5.6.0
-go_version=1.24.7
+csi_sanity_version=5.7.0
 
 export PATH=$tools/bin:$PATH
 export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
@@ -43,29 +42,18 @@ setup_postgres() {
   packages postgresql
 }
 
-# Prints the path of a Go that can build csi-sanity. From 1.21 on, Go fetches the version that a module needs; Debian 12 has 1.19.
-recent_go() {
-  command -v go >/dev/null || packages golang-go
-  if dpkg --compare-versions "$(go env GOVERSION | tr -d go)" lt 1.21 2>/dev/null; then
-    local toolchain root=$tools/go-$go_version
-    toolchain=golang.org/toolchain@v0.0.1-go$go_version.linux-$(go env GOARCH)
-    if [ ! -x "$root/bin/go" ]; then
-      go mod download "$toolchain" >&2
-      cp -rT --no-preserve=mode "$(go env GOMODCACHE)/$toolchain" "$root"
-      chmod -R +x "$root/pkg/tool" "$root/bin"
-    fi
-    echo "$root/bin/go"
-  else
-    command -v go
-  fi
+# Debian's Go and Node.js are too old, so these two are not installed here.
+require_program() { # program, name and version
+  command -v "$1" >/dev/null && return 0
+  say "these tests need $2 or later, and $1 is not on the PATH: install it"
+  exit 3
 }
 
 setup_csi_sanity() {
   [ ! -x "$GLOBALFS_CSI_SANITY" ] || return 0
   say "installing csi-sanity $csi_sanity_version (once)"
-  local go
-  go=$(recent_go)
-  GOBIN=${GLOBALFS_CSI_SANITY%/*} "$go" install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
+  require_program go 'Go 1.27'
+  GOBIN=${GLOBALFS_CSI_SANITY%/*} go install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
 }
 
 # Installs what these Rust tests run.
@@ -93,7 +81,7 @@ setup_promtool() {
 # The programs of the Python tests, in environments of their own.
 setup_clients() {
   packages python3-venv openssl rclone restic rsync
-  if ! command -v node >/dev/null || ! command -v npm >/dev/null; then packages nodejs npm; fi
+  require_program npm 'Node.js 26'
   local wanted=cli/tests/clients/package.json
   if ! cmp -s $wanted "$tools/clients-js/installed.json"; then
     say "installing Azurite and the clients for JavaScript (once)"

@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 import s3_options
 from processes import Failed, run, tell
@@ -15,7 +14,6 @@ LONG_SECONDS = 3600
 
 # Each figure with its row and column.
 Figures = Iterator[tuple[str, str, float]]
-Subject = TypeVar("Subject")
 
 
 def timed(work: Callable[..., object], *arguments: object) -> float:
@@ -37,7 +35,7 @@ def peak_mib(pid: int) -> float:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
 
 
-def compare(chosen: argparse.Namespace, parts: Mapping[str, Callable[[Subject], Figures]], subject: Subject) -> None:
+def compare[Subject](chosen: argparse.Namespace, parts: Mapping[str, Callable[[Subject], Figures]], subject: Subject) -> None:
     tables: dict[str, dict[str, dict[str, float]]] = {}
     for part in chosen.only.split(","):
         for row, column, figure in parts[part](subject):

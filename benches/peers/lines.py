@@ -75,11 +75,11 @@ class Sites:
         # It depends on no update, and so shows what the far replica has.
         self.watcher = self.mount("watcher", "far", "far")
 
-    def start(self, site: str, name: object, *command: object) -> "subprocess.Popen[bytes]":
+    def start(self, site: str, name: object, *command: object) -> subprocess.Popen[bytes]:
         process: subprocess.Popen[bytes] = start(self.folder / f"{name}-{site}.log", *self.prefix[site], *command)
         return process
 
-    def serve(self, site: str, *arguments: object) -> "subprocess.Popen[bytes]":
+    def serve(self, site: str, *arguments: object) -> subprocess.Popen[bytes]:
         return self.start(site, arguments[0], self.binary, "--config", self.config, *arguments)
 
     def command(self, *arguments: object) -> str:

@@ -64,7 +64,7 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 
 /// Writes a value as a prefix and hexadecimal digits, which end with a checksum.
 pub(crate) fn write_text(f: &mut fmt::Formatter<'_>, prefix: &str, value: &impl Serialize) -> fmt::Result {
-    let bytes = postcard::to_allocvec(value).map_err(|_| fmt::Error)?;
+    let bytes = postcard::to_vec(value).map_err(|_| fmt::Error)?;
     f.write_str(prefix)?;
     bytes
         .iter()

@@ -15,7 +15,7 @@ const ROOM_MAX: usize = 8;
 /// Values sorted by group; up to `INLINE` of them are stored without allocating. Encoded like any other map, but
 /// decoding rejects unsorted keys.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ByGroup<V, const INLINE: usize = 0>(SmallVec<[(GroupId, V); INLINE]>);
+pub struct ByGroup<V, const INLINE: usize = 0>(SmallVec<(GroupId, V), INLINE>);
 
 impl<V, const INLINE: usize> ByGroup<V, INLINE> {
     /// An empty map.
@@ -127,7 +127,7 @@ impl<'de, V: Deserialize<'de>, const INLINE: usize> Visitor<'de> for SortedMapVi
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut values: SmallVec<[(GroupId, V); INLINE]> =
+        let mut values: SmallVec<(GroupId, V), INLINE> =
             SmallVec::with_capacity(map.size_hint().unwrap_or_default().min(ROOM_MAX));
         while let Some((group, value)) = map.next_entry::<GroupId, V>()? {
             if values.last().is_some_and(|(last, _)| *last >= group) {
@@ -150,8 +150,8 @@ mod tests {
     fn map_is_encoded_like_any_other_and_refused_out_of_order() {
         let tree: BTreeMap<GroupId, u64> = [(GroupId(7), 1), (GroupId(2), 300), (GroupId(500), 0)].into();
         let map: ByGroup<u64> = tree.iter().rev().map(|(&group, &value)| (group, value)).collect();
-        let bytes = postcard::to_allocvec(&tree).unwrap();
-        assert_eq!(postcard::to_allocvec(&map).unwrap(), bytes);
+        let bytes = postcard::to_vec(&tree).unwrap();
+        assert_eq!(postcard::to_vec(&map).unwrap(), bytes);
         assert_eq!(postcard::from_bytes::<ByGroup<u64>>(&bytes).unwrap(), map);
         assert!(map.iter().map(|(group, value)| (group, *value)).eq(tree));
         for wrong in [[2u8, 3, 0, 2, 0], [2, 3, 0, 3, 0]] {

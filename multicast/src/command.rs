@@ -37,7 +37,7 @@ impl Mode {
 }
 
 /// Keys with their access modes. Most footprints fit inline, without allocating.
-pub type Footprint = SmallVec<[(Key, Mode); 4]>;
+pub type Footprint = SmallVec<(Key, Mode), 4>;
 
 /// One destination group of a command and what the command touches there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 //! The *machine* is the state machine that executes the commands. A command's *binding* is a hash of its content, which
 //! exposes a reused id.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 use crate::by_group::ByGroup;
 use crate::command::Command;
@@ -311,9 +312,11 @@ impl<B: BufMut> BufferedWriter<'_, B> {
 
 impl<B: BufMut> postcard::ser_flavors::Flavor for BufferedWriter<'_, B> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         if self.len == GATHERED_MAX {
             self.flush();
         }
@@ -323,7 +326,7 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for BufferedWriter<'_, B> {
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         if self.len + bytes.len() > GATHERED_MAX {
             self.flush();
         }
@@ -336,26 +339,26 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for BufferedWriter<'_, B> {
         Ok(())
     }
 
-    fn finalize(mut self) -> postcard::Result<()> {
+    fn finalize(mut self) -> Result<(), Infallible> {
         self.flush();
         Ok(())
     }
 }
 
 /// Deserializes a short sequence. Allocates as items arrive, not by the length that the sender claims.
-pub(crate) fn deserialize_few<'de, A: Array<Item: Deserialize<'de>>, D: Deserializer<'de>>(
+pub(crate) fn deserialize_few<'de, T: Deserialize<'de>, const INLINE: usize, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<SmallVec<A>, D::Error> {
-    struct SmallVecVisitor<A>(PhantomData<A>);
+) -> Result<SmallVec<T, INLINE>, D::Error> {
+    struct SmallVecVisitor<T, const INLINE: usize>(PhantomData<T>);
 
-    impl<'de, A: Array<Item: Deserialize<'de>>> Visitor<'de> for SmallVecVisitor<A> {
-        type Value = SmallVec<A>;
+    impl<'de, T: Deserialize<'de>, const INLINE: usize> Visitor<'de> for SmallVecVisitor<T, INLINE> {
+        type Value = SmallVec<T, INLINE>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a sequence")
         }
 
-        fn visit_seq<S: SeqAccess<'de>>(self, mut sequence: S) -> Result<SmallVec<A>, S::Error> {
+        fn visit_seq<S: SeqAccess<'de>>(self, mut sequence: S) -> Result<SmallVec<T, INLINE>, S::Error> {
             let mut few = SmallVec::new();
             while let Some(item) = sequence.next_element()? {
                 few.push(item);

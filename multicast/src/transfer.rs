@@ -54,7 +54,8 @@ impl TransferHeader {
     /// Encodes the header for the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let buffer = postcard::to_extend(self, vec![HEADER_VERSION]).expect("encoding a transfer header cannot fail");
+        let buffer = postcard::serialize_with_flavor(self, vec![HEADER_VERSION])
+            .expect("encoding a transfer header cannot fail");
         Bytes::from(buffer)
     }
 

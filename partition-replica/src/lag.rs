@@ -24,12 +24,9 @@ impl History {
         }
         if self.samples.len() == SAMPLES_MAX {
             let newer = self.samples.split_off(SAMPLES_MAX / 2);
-            self.samples = self
-                .samples
-                .chunks_exact(2)
-                .map(|pair| (pair[0].0, pair[1].1))
-                .chain(newer)
-                .collect();
+            let (pairs, _) = self.samples.as_chunks();
+            let merged = pairs.iter().map(|[first, second]| (first.0, second.1));
+            self.samples = merged.chain(newer).collect();
         }
     }
 

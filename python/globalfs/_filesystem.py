@@ -38,7 +38,7 @@ def _parse_version(version: str) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
-def _unpickle(cls: type["GlobalFileSystem"], options: dict[str, Any], tokens: list[str]) -> "GlobalFileSystem":
+def _unpickle(cls: type[GlobalFileSystem], options: dict[str, Any], tokens: list[str]) -> GlobalFileSystem:
     fs = cls(**options)
     fs._session.expect(tokens)
     return fs
@@ -321,7 +321,7 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         except FileNotFoundError:
             return []
 
-    def at(self, snapshot: str | None) -> "GlobalFileSystem":
+    def at(self, snapshot: str | None) -> GlobalFileSystem:
         """The volume as it was at a snapshot or a time, under its usual paths; the present for ``None``."""
         return type(self)(**{**self._options, "snapshot": snapshot})
 

@@ -1,5 +1,6 @@
 """A cluster of three regions. Each process has a directory with only cluster.toml and its own certificate."""
 
+import ctypes
 import errno
 import itertools
 import json
@@ -318,6 +319,16 @@ class Cluster:
             process.terminate()
             process.wait()
         subprocess.run(["umount", "--lazy", self.root / "buckets/ap"], check=False)
+
+
+def copy_file_range(source, target, length):
+    """From the start of one file to the start of another. Portable builds of Python lack `os.copy_file_range`."""
+    offsets = [ctypes.byref(ctypes.c_int64(0)) for _ in range(2)]
+    libc = ctypes.CDLL(None, use_errno=True)
+    copied = libc.copy_file_range(source, offsets[0], target, offsets[1], ctypes.c_size_t(length), 0)
+    if copied < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return copied
 
 
 @contextmanager

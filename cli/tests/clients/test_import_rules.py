@@ -9,7 +9,7 @@ import time
 
 import pytest
 from clouds import error
-from machines import BINARY, MIB, eventually, fails, run
+from machines import BINARY, MIB, copy_file_range, eventually, fails, run
 from test_import import cluster, contents, counts, is_read, lake, own_lake, servers  # noqa: F401
 
 # The imported fixtures are used by their names.
@@ -51,7 +51,7 @@ def test_edited_copied_renamed_and_linked_files_outlive_their_objects(lake):
         file.write(b"ours")
     os.truncate(lake.files("truncated"), 100)
     with lake.files("copied").open("rb") as source, lake.files("copy").open("wb") as copy:
-        assert os.copy_file_range(source.fileno(), copy.fileno(), 5 * MIB) == 5 * MIB
+        assert copy_file_range(source.fileno(), copy.fileno(), 5 * MIB) == 5 * MIB
     lake.files("renamed").rename(lake.files("new name"))
     os.link(lake.files("linked"), lake.files("link"))
     lake.files("copied").unlink()

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
-from machines import SHORT_TIMEOUT, eventually, fails, running
+from machines import SHORT_TIMEOUT, copy_file_range, eventually, fails, running
 from test_handover import crash, is_locked, kill, process_of, reload
 
 LOCKS = {
@@ -111,7 +111,7 @@ def test_descriptors_fail_until_the_file_is_opened_again(laptop):
             with fails(errno.EIO):
                 os.posix_fallocate(file, 0, 100)
             with fails(errno.EIO):
-                os.copy_file_range(unlocked, file, 6, 0, 0)
+                copy_file_range(unlocked, file, 6)
             with fails(errno.EIO):
                 os.fsync(file)
     assert laptop.logged_losses() == len(LOCKS)

@@ -3,9 +3,7 @@
 import time
 from collections.abc import Callable
 from enum import Enum
-from typing import TypeVar
 
-T = TypeVar("T")
 # Seconds. Only a failing life waits so long, so it can allow for a machine that is overloaded.
 PATIENCE = 180.0
 
@@ -30,7 +28,7 @@ class Ended(Exception):
     """The life cannot go on after the failures that it has reported."""
 
 
-def within(seconds: float, check: Callable[[], T]) -> T:
+def within[T](seconds: float, check: Callable[[], T]) -> T:
     """Returns the first true result, or the last one."""
     deadline, pause = time.monotonic() + seconds, 0.05
     while not (found := check()) and time.monotonic() < deadline:

@@ -68,7 +68,7 @@ class Machine:
         """The directory with its configuration."""
         return self.folder
 
-    def receive(self, source: "Machine", *files: str) -> None:
+    def receive(self, source: Machine, *files: str) -> None:
         for file in files:
             # A running program must never read half a file.
             shutil.copy((source.folder if (source.folder / file).exists() else source.home) / file, self.folder / "incoming")

@@ -111,8 +111,8 @@ mod tests {
         #[test]
         fn written_blob_keeps_its_released_form(len in prop_oneof![Just(ESCAPE), any::<u32>()], crc32c: u32) {
             let blob = BlobRef::new(ID, len, crc32c);
-            let released = postcard::to_allocvec(&(ID, len, crc32c)).unwrap();
-            prop_assert_eq!(&postcard::to_allocvec(&blob).unwrap(), &released);
+            let released = postcard::to_vec(&(ID, len, crc32c)).unwrap();
+            prop_assert_eq!(&postcard::to_vec(&blob).unwrap(), &released);
             prop_assert_eq!(postcard::from_bytes::<BlobRef>(&released).unwrap(), blob);
         }
     }
@@ -132,7 +132,7 @@ mod tests {
                 is_exempt,
             };
             let blob = BlobRef::of_slice(ID, slice);
-            let encoded = postcard::to_allocvec(&blob).unwrap();
+            let encoded = postcard::to_vec(&blob).unwrap();
             assert_eq!(postcard::take_from_bytes::<BlobRef>(&encoded).unwrap(), (blob, &[][..]));
             postcard::from_bytes::<Released>(&encoded).unwrap_err();
         }

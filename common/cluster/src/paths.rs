@@ -78,5 +78,9 @@ fn link_target(dir: &Path, name: &Path) -> io::Result<Option<PathBuf>> {
             "{link} is a symbolic link to {target}, and its mount has nosymfollow: if that is meant, name it directly"
         )));
     }
-    Ok(Some(target).filter(|_| !matches!(link.try_exists(), Ok(false))))
+    let is_dangling = matches!(link.try_exists(), Ok(false));
+    if is_dangling {
+        return Ok(None);
+    }
+    Ok(Some(target))
 }

@@ -13,8 +13,7 @@ pub fn encode<T: Serialize>(version: u8, value: &T) -> Result<Bytes> {
 /// As [`encode`], appended to a buffer that may already hold a header.
 pub fn encode_into<T: Serialize>(mut buffer: BytesMut, version: u8, value: &T) -> Result<Bytes> {
     buffer.put_u8(version);
-    // `to_extend` would copy a blob byte by byte.
-    postcard::to_io(value, Vec::from(buffer))
+    postcard::serialize_with_flavor(value, Vec::from(buffer))
         .map(Bytes::from)
         .map_err(|error| Error::Encode(error.to_string()))
 }

@@ -91,7 +91,7 @@ impl Source {
     /// waste a round trip. Each call uses up one of `skips_left`.
     pub(crate) fn goes_first(&self) -> bool {
         self.skips_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
             .is_ok()
     }
 

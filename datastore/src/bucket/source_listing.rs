@@ -113,14 +113,12 @@ impl SourceListing {
     }
 
     /// All objects below a folder, at any depth. The stream has no gaps up to its first error.
-    #[must_use]
     pub fn objects(&self, folder: &str) -> BoxStream<'static, io::Result<ListedSourceObject>> {
         self.pages(folder, false).map_err(to_io).boxed()
     }
 
     /// As [`SourceListing::objects`], with the overwritten and deleted versions that the store keeps. It is empty if
     /// the server or the credentials do not allow that.
-    #[must_use]
     pub fn versions(&self, folder: &str) -> BoxStream<'static, io::Result<ListedSourceObject>> {
         let versions = self.pages(folder, true);
         let possible = versions.take_while(|listed| std::future::ready(!listed.as_ref().is_err_and(lacks_versions)));

@@ -483,10 +483,11 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
 /// Gives the store the buckets from which files were imported.
 fn learn_sources(cluster: &Cluster, store: &BlobStore) {
     for (name, source) in &cluster.sources {
-        store.set_source(
-            name,
-            Some(&source.bucket).filter(|_| source.state != SourceState::Removed),
-        );
+        if source.state == SourceState::Removed {
+            store.set_source(name, None);
+        } else {
+            store.set_source(name, Some(&source.bucket));
+        }
         store.set_followed(name, !source.follows.is_empty());
     }
 }

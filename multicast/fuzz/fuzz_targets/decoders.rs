@@ -26,7 +26,7 @@ fuzz_target!(|data: &[u8]| {
         }
     }
     if let Ok(command) = postcard::from_bytes::<Command>(data) {
-        let bytes = postcard::to_stdvec(&command).expect("plain data always encodes");
+        let bytes = postcard::to_vec(&command).expect("plain data always encodes");
         let again: Command = postcard::from_bytes(&bytes).expect("an encoded value can be decoded");
         assert_eq!(again.binding(), command.binding());
         assert_eq!(again, command);

@@ -129,7 +129,7 @@ pub(crate) struct SettledCommand {
     pub(crate) binding: u64,
     /// All destinations.
     #[serde(deserialize_with = "crate::record::deserialize_few")]
-    pub(crate) groups: SmallVec<[GroupId; 4]>,
+    pub(crate) groups: SmallVec<GroupId, 4>,
     pub(crate) verdict: Verdict,
 }
 

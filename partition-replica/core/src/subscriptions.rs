@@ -47,7 +47,7 @@ type Hash = BuildHasherDefault<DefaultHasher>;
 /// The sessions subscribed to each key.
 #[derive(Debug, Default)]
 struct Readers {
-    sessions: HashMap<Key, SmallVec<[SessionId; 1]>, Hash>,
+    sessions: HashMap<Key, SmallVec<SessionId, 1>, Hash>,
     /// The number of (key, session) pairs.
     count: usize,
 }
@@ -76,7 +76,7 @@ impl Readers {
         }
     }
 
-    fn take(&mut self, key: Key) -> SmallVec<[SessionId; 1]> {
+    fn take(&mut self, key: Key) -> SmallVec<SessionId, 1> {
         let sessions = self.sessions.remove(&key).unwrap_or_default();
         self.count -= sessions.len();
         sessions

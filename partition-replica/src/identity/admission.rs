@@ -78,7 +78,7 @@ pub fn accept(incoming: Incoming, caller: Option<ReplicaId>, identities: Arc<Ide
             let answer = identities
                 .answer(question, (caller?, &peer.name), address, &starts)
                 .await;
-            sender.send(postcard::to_allocvec(&answer).ok()?.into()).await.ok()?;
+            sender.send(postcard::to_vec(&answer).ok()?.into()).await.ok()?;
             Some(connection.closed().await)
         };
         let _ = timeout(CALLER_TIMEOUT, serve).await;
@@ -163,7 +163,7 @@ async fn ask(
         None => endpoint.dial(&node.address, &node.name).await.ok()?,
     };
 
-    let frame = Bytes::from(postcard::to_allocvec(&(question, identities.starts())).ok()?);
+    let frame = Bytes::from(postcard::to_vec(&(question, identities.starts())).ok()?);
     let (sender, mut receiver) = connection.open(ADMISSION_CHANNEL).await.ok()?;
     sender.send(frame).await.ok()?;
     let answer = postcard::from_bytes(&receiver.recv().await.ok()??).ok()?;

@@ -128,7 +128,7 @@ impl Batch {
 
     fn push(&mut self, seen: &ScanFact) {
         let bytes = std::mem::take(&mut self.bytes);
-        self.bytes = postcard::to_extend(seen, bytes).expect("encoding facts in memory cannot fail");
+        self.bytes = postcard::serialize_with_flavor(seen, bytes).expect("encoding facts in memory cannot fail");
     }
 
     fn is_full(&self) -> bool {

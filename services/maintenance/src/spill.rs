@@ -35,7 +35,7 @@ impl Spill {
     pub fn push(&mut self, part: usize, value: &impl serde::Serialize) -> Result<(), Error> {
         self.put(
             part,
-            &postcard::to_allocvec(value).map_err(|error| Error::StoreFailed(error.to_string()))?,
+            &postcard::to_vec(value).map_err(|error| Error::StoreFailed(error.to_string()))?,
         )
     }
 

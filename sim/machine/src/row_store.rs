@@ -66,7 +66,7 @@ fn failed(error: impl ToString) -> Error {
 
 impl Table {
     fn save(&self) -> Result<()> {
-        fs::write(&self.file, postcard::to_allocvec(&**self.rows.lock()).map_err(failed)?).map_err(failed)
+        fs::write(&self.file, postcard::to_vec(&**self.rows.lock()).map_err(failed)?).map_err(failed)
     }
 }
 

@@ -183,7 +183,12 @@ fn apply(old: &Tree, changes: &[Change], new: &Tree) -> Result<Tree, String> {
         if matches!(kind, ChangeKind::Created | ChangeKind::Content | ChangeKind::Attributes) {
             let inode = *new.get(&key(path)).ok_or_else(|| format!("{path:?} does not exist"))?;
             let before = copy.insert(key(path), inode).map(|(ino, ..)| ino);
-            if before != Some(inode.0).filter(|_| *kind != ChangeKind::Created) {
+            let expected = if *kind == ChangeKind::Created {
+                None
+            } else {
+                Some(inode.0)
+            };
+            if before != expected {
                 return Err(format!("{path:?} was {before:?} before it is {kind:?}"));
             }
         }

@@ -115,7 +115,8 @@ fn say_estimate(takes: Estimate) {
 
 // `--dry-run` without `--survive`: prints an estimate of the move.
 async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
-    let takes = Some(estimate::of_path(client, cluster, path, Some(group)).await?).filter(|_| !args.no_move);
+    let estimate = estimate::of_path(client, cluster, path, Some(group)).await?;
+    let takes = if args.no_move { None } else { Some(estimate) };
     if args.output.json {
         say!(
             "{}",

@@ -107,7 +107,7 @@ impl<T: Keyed, H: SpillStore> Partitions<T, H> {
     /// # Errors
     /// If it cannot be stored.
     pub fn put(&mut self, record: &T) -> Result<(), Error> {
-        let bytes = postcard::to_allocvec(record).expect("encoding a record in memory cannot fail");
+        let bytes = postcard::to_vec(record).expect("encoding a record in memory cannot fail");
         self.store.put(self.part_of(&record.key()), &bytes)
     }
 

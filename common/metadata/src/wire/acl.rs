@@ -90,10 +90,11 @@ impl Acl {
     /// Reads an extended attribute's value.
     pub(crate) fn decode(value: &[u8]) -> Result<Acl, Errno> {
         let entries = value.strip_prefix(&VERSION).ok_or(Errno::NotSupported)?;
-        if entries.len() % ENTRY_BYTES != 0 || value.len() > BYTES_MAX {
+        let (entries, incomplete) = entries.as_chunks::<ENTRY_BYTES>();
+        if !incomplete.is_empty() || value.len() > BYTES_MAX {
             return Err(Errno::Invalid);
         }
-        let entries = entries.chunks_exact(ENTRY_BYTES).map(|bytes| {
+        let entries = entries.iter().map(|bytes| {
             let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
             let (tag, _) = TAGS.into_iter().find(|(_, number)| *number == half(0))?;
             let id = u32::from(half(4)) | u32::from(half(6)) << 16;

@@ -108,7 +108,7 @@ pub fn decode_outcome(bytes: &[u8]) -> Result<Outcome, Error> {
 #[must_use]
 pub fn encode_to_node(message: &ToNode) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
-    Bytes::from(postcard::to_extend(message, room).expect("encoding a message in memory cannot fail"))
+    Bytes::from(postcard::serialize_with_flavor(message, room).expect("encoding a message in memory cannot fail"))
 }
 
 /// Decodes a client's message.
@@ -123,9 +123,9 @@ pub fn encode_to_client(message: &ToClient) -> Bytes {
     let encoded = match message {
         // Released clients know no such field, and never get an event that has it.
         ToClient::Event(event) if !event.same_content.is_empty() => {
-            postcard::to_extend(&(message, &event.same_content), room)
+            postcard::serialize_with_flavor(&(message, &event.same_content), room)
         }
-        _ => postcard::to_extend(message, room),
+        _ => postcard::serialize_with_flavor(message, room),
     };
     Bytes::from(encoded.expect("encoding a message in memory cannot fail"))
 }
@@ -229,7 +229,7 @@ pub(crate) fn encode_versioned<T: Serialize>(value: &T) -> Bytes {
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let mut room = Vec::with_capacity(VALUE_ROOM);
     room.push(version);
-    Bytes::from(postcard::to_extend(value, room).expect("encoding a value in memory cannot fail"))
+    Bytes::from(postcard::serialize_with_flavor(value, room).expect("encoding a value in memory cannot fail"))
 }
 
 pub(crate) fn decode_versioned<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, Error> {

@@ -14,7 +14,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::wire::moves::names_of;
 use crate::wire::op::{FsOp, NewNode, RenameMode, WriteAt};
@@ -159,7 +159,7 @@ impl FsOp {
     /// and the release of orphans need no lease: the mount's copy executes nothing that depends on them. A rewrite
     /// leaves a leased file alone instead of recalling it.
     #[must_use]
-    pub fn guarded_inodes(&self) -> SmallVec<[NodeRef; 4]> {
+    pub fn guarded_inodes(&self) -> SmallVec<NodeRef, 4> {
         match self {
             FsOp::Create { .. }
             | FsOp::CreateWritten { .. }
@@ -187,7 +187,7 @@ impl FsOp {
                     .chain(outline.nodes)
                     .collect()
             }
-            FsOp::MoveInode { parent, node, .. } => smallvec![*parent, *node],
+            FsOp::MoveInode { parent, node, .. } => SmallVec::from([*parent, *node]),
             FsOp::MoveInodes { inodes, .. } => names_of(inodes)
                 .map(|(parent, _)| *parent)
                 .chain(inodes.iter().map(|inode| inode.node))

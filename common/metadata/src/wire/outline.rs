@@ -7,7 +7,7 @@
 
 use multicast::Stake;
 use multicast::ids::GroupId;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::wire::compaction::Rewrite;
 use crate::wire::op::{EntryChange, FsOp, RenameMode};
@@ -18,11 +18,11 @@ use crate::wire::types::{FileKind, NodeRef};
 #[derive(Debug, Default)]
 pub struct Outline<'a> {
     /// The names that the update creates, replaces or removes.
-    pub names: SmallVec<[NamedEntry<'a>; 2]>,
+    pub names: SmallVec<NamedEntry<'a>, 2>,
     /// The inodes that it refers to, other than the names' directories.
-    pub nodes: SmallVec<[NodeRef; 2]>,
+    pub nodes: SmallVec<NodeRef, 2>,
     /// The directories among `nodes` that survive the update and may get another parent.
-    pub(crate) moved_directories: SmallVec<[NodeRef; 2]>,
+    pub(crate) moved_directories: SmallVec<NodeRef, 2>,
     /// The update may have several destinations, which then decide together.
     pub(crate) is_joint: bool,
 }
@@ -136,31 +136,31 @@ impl FsOp {
             FsOp::Create { parent, name, node, .. } => {
                 let links = i32::from(node.is_directory());
                 Outline {
-                    names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)],
+                    names: SmallVec::from([NamedEntry::new(*parent, name, EntryChange::Insert, links)]),
                     ..joint()
                 }
             }
             FsOp::CreateWritten { parent, name, .. } => Outline {
-                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)],
+                names: SmallVec::from([NamedEntry::new(*parent, name, EntryChange::Insert, 0)]),
                 ..alone
             },
             FsOp::Link { node, parent, name } => Outline {
-                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)],
-                nodes: smallvec![*node],
+                names: SmallVec::from([NamedEntry::new(*parent, name, EntryChange::Insert, 0)]),
+                nodes: SmallVec::from([*node]),
                 ..joint()
             },
             FsOp::Unlink {
                 parent, name, target, ..
             } => Outline {
-                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, 0)],
-                nodes: smallvec![*target],
+                names: SmallVec::from([NamedEntry::new(*parent, name, EntryChange::Remove, 0)]),
+                nodes: SmallVec::from([*target]),
                 ..joint()
             },
             FsOp::Rmdir {
                 parent, name, target, ..
             } => Outline {
-                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, -1)],
-                nodes: smallvec![*target],
+                names: SmallVec::from([NamedEntry::new(*parent, name, EntryChange::Remove, -1)]),
+                nodes: SmallVec::from([*target]),
                 ..joint()
             },
             FsOp::Rename { .. } => self.outline_of_rename(),
@@ -171,14 +171,14 @@ impl FsOp {
                     Some(_) => EntryChange::Replace,
                 };
                 Outline {
-                    names: smallvec![NamedEntry::new(publish.parent, &publish.name, change, 0)],
+                    names: SmallVec::from([NamedEntry::new(publish.parent, &publish.name, change, 0)]),
                     nodes: publish.nodes().collect(),
                     is_joint: !publish.file.as_ref().is_some_and(Published::needs_one_group),
                     ..alone
                 }
             }
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => Outline {
-                nodes: smallvec![*node],
+                nodes: SmallVec::from([*node]),
                 ..joint()
             },
             FsOp::Import { change, .. } => Outline {
@@ -204,7 +204,7 @@ impl FsOp {
             | FsOp::SetPlacement { dir: node, .. }
             | FsOp::Unprotect { dir: node }
             | FsOp::CreateNameless { parent: node, .. } => Outline {
-                nodes: smallvec![*node],
+                nodes: SmallVec::from([*node]),
                 ..alone
             },
             FsOp::ReleaseOrphans { .. }
@@ -280,10 +280,10 @@ impl FsOp {
         let exchanged = target.filter(|_| *mode == RenameMode::Exchange);
         let outlive = [Some(*source), exchanged].into_iter().flatten();
         Outline {
-            names: smallvec![
+            names: SmallVec::from([
                 NamedEntry::new(*from_parent, from_name, left, leave),
                 NamedEntry::new(*to_parent, to_name, arrived, arrive),
-            ],
+            ]),
             nodes: [Some(*source), *target].into_iter().flatten().collect(),
             moved_directories: outlive.filter(|node| node.kind == FileKind::Directory).collect(),
             is_joint: true,

@@ -27,7 +27,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Encodes a further item at the end of a row's value.
 pub(crate) fn append<T: Serialize>(row: Vec<u8>, item: &T) -> Vec<u8> {
-    postcard::to_extend(item, row).expect("encoding a row in memory cannot fail")
+    postcard::serialize_with_flavor(item, row).expect("encoding a row in memory cannot fail")
 }
 
 /// Adds a stamp to an encoded value that has none.

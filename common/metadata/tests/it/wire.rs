@@ -1204,7 +1204,7 @@ fn activity_formats() -> Vec<Bytes> {
         span,
         groups: vec![GroupId(0), group],
     });
-    let [read, answer] = [postcard::to_allocvec(&ReadOp::Activity), postcard::to_allocvec(&answer)];
+    let [read, answer] = [postcard::to_vec(&ReadOp::Activity), postcard::to_vec(&answer)];
     vec![encode_op(&op), read.unwrap().into(), answer.unwrap().into()]
 }
 
@@ -1237,7 +1237,7 @@ fn placement_formats() -> Vec<Bytes> {
         MemberChange::Demote { replica: ReplicaId(3) },
         MemberChange::Prefer { replica: ReplicaId(3) },
     ]
-    .map(|change| postcard::to_allocvec(&change).unwrap().into());
+    .map(|change| postcard::to_vec(&change).unwrap().into());
     let moved = [
         encode_op(&FsOp::MoveInodes { inodes, to: GroupId(2) }),
         encode_outcome(&Ok(Done::Moved(vec![file.ino]))),
@@ -1287,7 +1287,7 @@ fn outage_formats() -> Vec<Bytes> {
     );
     vec![
         encode_op(&FsOp::Repair(Box::new(repair))),
-        postcard::to_allocvec(&values).unwrap().into(),
+        postcard::to_vec(&values).unwrap().into(),
     ]
 }
 
@@ -1368,7 +1368,7 @@ fn registry_formats() -> Vec<Bytes> {
     let updates = records.map(|record| encode_op(&FsOp::Register(Box::new(change(record)))));
     updates
         .into_iter()
-        .chain([postcard::to_allocvec(&reads).unwrap().into()])
+        .chain([postcard::to_vec(&reads).unwrap().into()])
         .collect()
 }
 
@@ -1377,7 +1377,7 @@ fn command_kind_formats() -> Vec<u8> {
 
     let records = [CommandKind::Data, CommandKind::Membership, CommandKind::Bucket]
         .map(|kind| Record::TypedCommand(kind, CommandRecord::default()));
-    postcard::to_allocvec(&(records, ReadOp::TypedRegistry { known: 1, after: None })).unwrap()
+    postcard::to_vec(&(records, ReadOp::TypedRegistry { known: 1, after: None })).unwrap()
 }
 
 fn enforcement_formats() -> Vec<u8> {
@@ -1411,7 +1411,7 @@ fn enforcement_formats() -> Vec<u8> {
             members: members(),
         },
     );
-    postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
+    postcard::to_vec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
 }
 
 /// The updates, reads and answers of imports, and the hashes that are stored or compared.
@@ -1525,9 +1525,9 @@ fn import_formats() -> Vec<Bytes> {
             next: Some(name("p")),
         },
     ];
-    formats.push(postcard::to_allocvec(&reads).unwrap().into());
-    formats.push(postcard::to_allocvec(&answers).unwrap().into());
-    formats.push(postcard::to_allocvec(&WriteAt::Claiming).unwrap().into());
+    formats.push(postcard::to_vec(&reads).unwrap().into());
+    formats.push(postcard::to_vec(&answers).unwrap().into());
+    formats.push(postcard::to_vec(&WriteAt::Claiming).unwrap().into());
     formats
 }
 
@@ -1790,13 +1790,13 @@ fn golden() -> String {
         origin: 2,
         since: TimeNs(300),
     };
-    let read = postcard::to_allocvec(&(ReadOp::Logged { ino: InodeId(3) }, ReadAnswer::Logged(Some(file)))).unwrap();
+    let read = postcard::to_vec(&(ReadOp::Logged { ino: InodeId(3) }, ReadAnswer::Logged(Some(file)))).unwrap();
     writeln!(text, "logged {}", hex(&read)).unwrap();
     let forced = Operation::ForceLevel {
         group: GroupId(1),
         level: Level(9),
     };
-    writeln!(text, "forced level {}", hex(&postcard::to_allocvec(&forced).unwrap())).unwrap();
+    writeln!(text, "forced level {}", hex(&postcard::to_vec(&forced).unwrap())).unwrap();
     for bytes in import_formats() {
         writeln!(text, "import {}", hex(&bytes)).unwrap();
     }

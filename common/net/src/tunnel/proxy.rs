@@ -150,7 +150,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let matcher = Matcher::builder()
             .all(format!("http://user:pass@word@{address}"))
-            .build();
+            .build_lossy();
         let proxy = matcher.intercept(&"https://node".parse().unwrap()).unwrap();
         assert_eq!(shown(&proxy), format!("http://{address}/"));
 

@@ -450,9 +450,10 @@ impl Journal {
         // Entries from a failed upload on can never be sent, so the batch is complete without them.
         let has_all = matches!(self.upload_of(entries.len()), None | Some(Upload::Failed(_)));
         self.is_hurried &= !has_all;
-        let mut requests = Some(std::mem::take(&mut self.requests))
-            .filter(|_| !self.is_ending)
-            .unwrap_or_default();
+        let mut requests = std::mem::take(&mut self.requests);
+        if self.is_ending {
+            requests.clear();
+        }
         // Ask the group not to revoke the leases while the bucket is full.
         if self.waiting_for_room().is_some() {
             requests = vec![LeaseRequest::RENEWAL];

@@ -1,6 +1,5 @@
 //! What the kernel does with answers that take long, or do not come.
 
-use std::io::Write as _;
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
 

@@ -161,9 +161,9 @@ impl State {
             ));
         }
         let gained = self.after[later] | 1 << later;
-        for at in 0..COMMANDS_MAX {
-            if at == earlier || self.after[at] & (1 << earlier) != 0 {
-                self.after[at] |= gained;
+        for (at, after) in self.after.iter_mut().enumerate() {
+            if at == earlier || *after & (1 << earlier) != 0 {
+                *after |= gained;
             }
         }
         Ok(())

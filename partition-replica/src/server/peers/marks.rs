@@ -108,7 +108,7 @@ impl Router {
     }
 
     fn notify(&self, to: ReplicaId, notice: &Notice) {
-        if let Ok(frame) = postcard::to_allocvec(&(NOTICE, notice)) {
+        if let Ok(frame) = postcard::to_vec(&(NOTICE, notice)) {
             // `MARK` stands in for the sending group, and `false` says that the frame is not bulk data.
             self.send(MARK, (to, false), frame.into());
         }

@@ -137,7 +137,6 @@ impl Server {
     }
 
     /// Serves until `stop` completes. The result is boxed, so that it is compiled with this crate's optimisation.
-    #[must_use]
     pub fn serve(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Server { listener, shared, .. } = self;

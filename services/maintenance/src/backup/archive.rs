@@ -164,7 +164,7 @@ impl Archive {
         let object = blocking(move || {
             let mut deflated = DeflateEncoder::new(vec![version_of(level)], Compression::fast());
             deflated
-                .write_all(&postcard::to_allocvec(&value).map_err(anyhow::Error::from)?)
+                .write_all(&postcard::to_vec(&value).map_err(anyhow::Error::from)?)
                 .map_err(anyhow::Error::from)?;
             let content = deflated.finish().map_err(anyhow::Error::from)?;
             let sealed = key.and_then(|key| keys.seal(key, &path, &content));

@@ -66,21 +66,22 @@ intercept! {
         real::close(descriptor)
     }
 
-    fn read(descriptor: c_int, buffer: *mut u8, len: usize) -> isize {
+    fn read(descriptor: c_int, buffer: *mut c_void, len: usize) -> isize {
         if descriptor != libc::STDIN_FILENO {
             return real::read(descriptor, buffer, len);
         }
         with(|kernel| {
             let input = &mut kernel.process(kernel.caller()).input;
             let len = len.min(input.len());
+            let buffer = buffer.cast::<u8>();
             input.drain(..len).enumerate().for_each(|(at, byte)| buffer.add(at).write(byte));
             len as isize
         })
     }
 
-    fn write(descriptor: c_int, bytes: *const u8, len: usize) -> isize {
+    fn write(descriptor: c_int, bytes: *const c_void, len: usize) -> isize {
         if matches!(descriptor, libc::STDOUT_FILENO | libc::STDERR_FILENO) && Process::current() != Process::FIRST {
-            capture(descriptor, std::slice::from_raw_parts(bytes, len));
+            capture(descriptor, std::slice::from_raw_parts(bytes.cast(), len));
             return len as isize;
         }
 

@@ -75,7 +75,7 @@ intercept! {
         real::sigaction(signal, if is_default { new } else { std::ptr::null() }, old)
     }
 
-    fn exit(code: c_int) -> () { end_caller(code as u8) }
+    fn exit(code: c_int) -> ! { end_caller(code as u8) }
 
     // Rust lets only one thread of the real process call `exit`, and sends all later callers to `pause`. So this too
     // ends a simulated process, but its exit code is lost.

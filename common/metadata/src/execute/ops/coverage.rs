@@ -13,7 +13,7 @@
 
 use multicast::levels::ENFORCEMENT_LEVEL;
 use multicast::safeguard::Safeguard;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::bundle::blob_counts;
 use super::sources::slices_of;
@@ -39,12 +39,12 @@ struct Entrance {
 
 /// The files and directories that `op` links, publishes or renames into a directory.
 fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
-    let all: SmallVec<[Entrance; 2]> = match *op {
-        FsOp::Link { node, parent, .. } => smallvec![Entrance {
+    let all: SmallVec<Entrance, 2> = match *op {
+        FsOp::Link { node, parent, .. } => SmallVec::from([Entrance {
             node,
             from: None,
-            to: parent
-        }],
+            to: parent,
+        }]),
         FsOp::Publish(ref publish) => publish
             .nameless()
             .map(|node| Entrance {
