@@ -73,7 +73,9 @@ pub async fn run(
     let mut watchers: BTreeMap<GroupId, Watcher> = BTreeMap::new();
     let (siblings, mut recorder) = (Siblings::default(), JoinSet::new());
     loop {
-        let (key_file, key) = (present.borrow().key_file(), present.borrow().backup_key.clone());
+        // Two statements, because a second borrow beside the first would deadlock with a change of the topology.
+        let key_file = present.borrow().key_file();
+        let key = present.borrow().backup_key.clone();
         let keys = config::load_keys(&key_file);
         let ids: Vec<String> = keys.iter().flat_map(Keyring::ids).map(|id| id.to_string()).collect();
 
