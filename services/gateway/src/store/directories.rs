@@ -5,6 +5,7 @@
 //! removed when its last entry is deleted through S3, unless an operator has set anything on it.
 
 use bytes::Bytes;
+use fs_client::connect::topology;
 use fs_client::fs::CreateOutcome;
 use fs_client::{Attr, Errno, FileKind};
 use metadata::wire::op::{NewNode, XattrCondition};
@@ -97,8 +98,15 @@ impl View {
     pub(super) async fn has_settings(&self, dir: &Attr, parent: &Attr) -> Result<bool> {
         match self.client().fs().trees().settings(dir, parent).await {
             Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
-            settings => Ok(!settings?.is_empty()),
+            settings => Ok(!settings?.is_empty() || self.has_new_rule(dir).await),
         }
+    }
+
+    /// Whether the directory has a rule of `place auto` that the client has not polled yet. While `global` does not
+    /// answer, the rules that the client knows must do.
+    async fn has_new_rule(&self, dir: &Attr) -> bool {
+        let topology = topology::fetch(self.client()).await.unwrap_or_default();
+        topology.rules.iter().any(|rule| rule.directory == dir.ino.0)
     }
 }
 
