@@ -85,7 +85,7 @@ pub(super) fn points(cluster: &Cluster, dependence: &Dependence, comparison: &Co
         points.push(Point::warning(
             UNREADABLE_TOPIC,
             what,
-            Remedy::command(&["fsck", "--online"]),
+            Remedy::advice("`globalfs fsck --online` compares all of them."),
         ));
     }
     points.extend(sources.iter().filter_map(|source| of_need(source, dependence)));
