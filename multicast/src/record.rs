@@ -1,6 +1,6 @@
 //! The records of a group's log. Applying the records in order is the only way that replicated state changes.
 //!
-//! `order/mod.rs` applies them, and describes the sequence of records that a command of several groups goes through.
+//! `order` applies them. `order/multi_group.rs` describes the records that a command of several groups goes through.
 //!
 //! The *machine* is the state machine that executes the commands. A command's *binding* is a hash of its content, which
 //! exposes a reused id.

@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{OrderState, SESSION_WINDOW};
 use crate::command::Command;
-use crate::ids::{CommandId, LogIndex, SessionId};
+use crate::ids::{CommandId, LogIndex, SessionId, Timestamp};
+use crate::machine::Machine;
 use crate::order::rows::RowKey;
+use crate::output::Change;
 use crate::record::Rejection;
 
 /// One open session.
@@ -53,6 +55,47 @@ pub(crate) struct StoredReply {
 }
 
 impl OrderState {
+    pub(super) fn apply_open(&mut self, session: SessionId, timestamp: Timestamp, machine: &mut dyn Machine) -> Change {
+        self.raise_clock(timestamp);
+        if !self.sessions.contains_key(&session) {
+            let floor = self.first_floor(session);
+            self.sessions.insert(
+                session,
+                Session {
+                    opened: self.applied,
+                    floor,
+                    replies: BTreeMap::new(),
+                },
+            );
+            self.dirty.insert(RowKey::Session(session));
+            machine.session_opened(&self.context(timestamp), session);
+        }
+        Change::SessionOpened(session)
+    }
+
+    pub(super) fn apply_close(
+        &mut self,
+        sessions: &[SessionId],
+        timestamp: Timestamp,
+        machine: &mut dyn Machine,
+    ) -> Change {
+        self.raise_clock(timestamp);
+        let mut closed = Vec::new();
+        for &id in sessions {
+            let Some(session) = self.sessions.remove(&id) else {
+                continue;
+            };
+            self.dirty.insert(RowKey::Session(id));
+            for stored in session.replies.values() {
+                self.reply_rows.drop_reply(stored.row, &mut self.dirty);
+            }
+            self.remember_ended(id, &session);
+            machine.session_closed(&self.context(timestamp), id);
+            closed.push(id);
+        }
+        Change::SessionsClosed(closed)
+    }
+
     /// Remembers a session that has just been closed.
     pub(super) fn remember_ended(&mut self, id: SessionId, session: &Session) {
         let unfinished = self.prepared.unsorted().map(|(id, _)| id);
