@@ -98,15 +98,17 @@ impl View {
     pub(super) async fn has_settings(&self, dir: &Attr, parent: &Attr) -> Result<bool> {
         match self.client().fs().trees().settings(dir, parent).await {
             Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
-            settings => Ok(!settings?.is_empty() || self.has_new_rule(dir).await),
+            settings => Ok(!settings?.is_empty() || self.may_have_new_rule(dir).await),
         }
     }
 
-    /// Whether the directory has a rule of `place auto` that the client has not polled yet. While `global` does not
-    /// answer, the rules that the client knows must do.
-    async fn has_new_rule(&self, dir: &Attr) -> bool {
-        let topology = topology::fetch(self.client()).await.unwrap_or_default();
-        topology.rules.iter().any(|rule| rule.directory == dir.ino.0)
+    /// Whether the directory may have a rule of `place auto` that the client has not polled yet. In doubt it does: an
+    /// empty directory that stays does no harm, and S3 does not show it.
+    async fn may_have_new_rule(&self, dir: &Attr) -> bool {
+        match topology::fetch(self.client()).await {
+            Ok(topology) => topology.rules.iter().any(|rule| rule.directory == dir.ino.0),
+            Err(_) => true,
+        }
     }
 }
 
