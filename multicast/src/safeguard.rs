@@ -25,8 +25,6 @@ pub enum Safeguard {
     Predecessors,
     /// A failover waits for a silent node that may have promised updates.
     SilentMembers,
-    /// A mount copies another region's blob into its own bucket.
-    ForeignBlobs,
     /// An upload gets the policy that its directory has when the upload ends.
     LatePolicies,
     /// A group records the inodes that enter a directory without its policy.
@@ -45,6 +43,14 @@ pub enum Safeguard {
     KnownUpdates,
     /// A file that went to the log first is uploaded to its writer's region.
     LoggedOrigins,
+    /// A failover or a recovery is refused if a rival has claimed an epoch that gives up its side.
+    Claims,
+    /// A voter that a recovery has given up refuses the group's updates.
+    RecoveryMarks,
+    /// A revocation waits for every region.
+    Revocations,
+    /// Under `sync`, a blob that was diverted from a failing bucket needs as many copies as any other.
+    DivertedCopies,
 }
 
 impl Safeguard {

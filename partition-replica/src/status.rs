@@ -308,6 +308,9 @@ pub struct StorageStatus {
     /// The log is too long: why, and what to do.
     #[serde(default)]
     pub log_problem: Option<String>,
+    /// The free bytes on the disk of the data directory, if that is nearly full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scarce_free_bytes: Option<u64>,
 }
 
 /// A link to another node.

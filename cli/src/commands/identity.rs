@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::find;
-use crate::output::{Table, green, red, say, say_all, yellow};
+use crate::output::{Table, green, red, say, say_all, tell, yellow};
 use crate::progress::on_terminal;
 
 /// Command-line arguments.
@@ -243,7 +243,9 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
         revoked,
         file,
         is_published,
+        uninformed,
     } = identity::revoke(cluster, what, only_replaced, &on_terminal(false))?;
+    let exit = report_uninformed(&uninformed);
     if json {
         let revoked: Vec<Value> = revoked
             .iter()
@@ -251,17 +253,26 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
             .collect();
         say!(
             "{}",
-            json!({ "schema": 1, "revoked": revoked, "file": file, "published": is_published })
+            json!({ "schema": 1, "revoked": revoked, "file": file, "published": is_published, "uninformed": uninformed })
         );
-        return Ok(Exit::Done);
+        return Ok(exit);
     }
     for (serial, whose) in &revoked {
         say!("{serial} {whose}");
     }
-    if is_published {
+    if is_published && uninformed.is_empty() {
         say!("the revocation is published: nodes, cache nodes and mounts refuse these certificates within seconds");
     }
-    Ok(Exit::Done)
+    Ok(exit)
+}
+
+/// Names the regions that a revocation has not reached, and returns the command's exit code.
+pub fn report_uninformed(regions: &[String]) -> Exit {
+    if regions.is_empty() {
+        return Exit::Done;
+    }
+    tell!("{}", admin::revocation::warning(regions));
+    Exit::Partly
 }
 
 fn new_authority(cluster: &Cluster) -> Result<Exit> {

@@ -83,15 +83,16 @@ struct Terms {
 
 /// Runs a subcommand, and prints its result.
 pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Result<Exit> {
+    let mut uninformed = Vec::new();
     common.with_client(globals, Path::new("/"), async |client, cluster| {
         let (kind, Terms { region, uses, valid }, replaces, absence_max) = match action {
             Action::Server { terms, replaces } => (Kind::Server, terms, replaces.as_deref(), None),
             Action::Client { terms, expire_after } => (Kind::Client, terms, None, expire_after.map(|time| time.0)),
             Action::List => return roster::of(cluster).map(|roster| list(roster, common.json)),
             Action::Revoke { id } => {
-                token::revoke(client, cluster, id).await?;
+                uninformed = token::revoke(client, cluster, id).await?;
                 if common.json {
-                    say!("{}", json!({ "schema": 1, "revoked": id }))
+                    say!("{}", json!({ "schema": 1, "revoked": id, "uninformed": uninformed }))
                 } else {
                     say!("token {id} is revoked")
                 }
@@ -118,7 +119,8 @@ pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Resul
             );
         }
         Ok(())
-    })
+    })?;
+    Ok(super::identity::report_uninformed(&uninformed))
 }
 
 /// Prints the tokens and machines of the roster, with the servers before the other machines.

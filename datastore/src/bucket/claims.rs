@@ -1,11 +1,13 @@
-//! Decides which of several concurrent restores from a backup gets a bucket.
+//! Decides which of several concurrent commands begins a new history.
 //!
-//! A restore takes a bucket over by replacing its *stamp*, the object that names the bucket's owner. Not every store
-//! can replace an object conditionally, so two restores at once could both believe that they own the bucket.
+//! Not every store can replace an object conditionally, but each can create one only if it is absent. So a command
+//! first *claims* a number, by creating the object `FOLDER/NUMBER`, which only one of them can create. Claims are never
+//! deleted, so the repetition of an interrupted command takes the next number.
 //!
-//! Each restore therefore first *claims* a number, by creating the object `globalfs-restores/NUMBER`, which only one of
-//! them can create. Claims are never deleted, so the repetition of an interrupted restore takes the next number. The
-//! highest claim wins: a restore that was only slow must not replace the stamp of a later one.
+//! A restore then takes a bucket over by replacing its *stamp*, the object that names the bucket's owner. The highest
+//! claim wins: a restore that was only slow must not replace the stamp of a later one.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -17,22 +19,53 @@ use super::stamp::{STAMP, Stamp};
 use crate::write::fence;
 use crate::{Owner, Result};
 
-const FOLDER: &str = "globalfs-restores";
+/// A sequence of numbers that commands claim.
+#[derive(Clone, Copy, Debug)]
+pub enum Series {
+    /// The numbers of restores, which also name the backups of the restored clusters.
+    Restores,
+    /// The epochs of failovers and recoveries.
+    Epochs,
+}
+
+impl Series {
+    fn folder(self) -> &'static str {
+        match self {
+            Series::Restores => "globalfs-restores",
+            Series::Epochs => "globalfs-epochs",
+        }
+    }
+}
 
 impl Bucket {
-    /// The highest number that a restore has claimed; zero if none has.
-    pub async fn last_restore_claim(&self) -> Result<u64> {
-        let claims = self.list_named(FOLDER).await?;
+    async fn claimed_numbers(&self, series: Series) -> Result<Vec<u64>> {
+        let claims = self.list_named(series.folder()).await?;
         Ok(claims
             .iter()
             .filter_map(|(name, _)| name.rsplit('/').next()?.parse().ok())
-            .max()
-            .unwrap_or(0))
+            .collect())
+    }
+
+    /// The highest number that was claimed; zero if none was.
+    pub async fn last_claim(&self, series: Series) -> Result<u64> {
+        Ok(self.claimed_numbers(series).await?.into_iter().max().unwrap_or(0))
+    }
+
+    /// The claimants of the numbers above `number`.
+    pub async fn claims_after(&self, series: Series, number: u64) -> Result<BTreeMap<u64, Bytes>> {
+        let mut claims = BTreeMap::new();
+        for claimed in self.claimed_numbers(series).await? {
+            if claimed > number {
+                let claimant = self.get_named(&format!("{}/{claimed}", series.folder())).await?;
+                claims.insert(claimed, claimant.unwrap_or_default());
+            }
+        }
+        Ok(claims)
     }
 
     /// Claims `number` for `claimant`. Returns false if another claimant has that number.
-    pub async fn claim_restore(&self, number: u64, claimant: &str) -> Result<bool> {
-        let name = format!("{FOLDER}/{number}");
+    pub async fn claim(&self, series: Series, number: u64, claimant: &str) -> Result<bool> {
+        let name = format!("{}/{number}", series.folder());
         let content = Bytes::from(claimant.to_owned());
         let create = async || match self.put_new(&Path::from(name.as_str()), content.clone()).await {
             // The object may be from an own attempt whose reply was lost. Its content, read below, decides.
@@ -59,7 +92,7 @@ impl Bucket {
                 .map(Bytes::from)
                 .map_err(|error| Failure::corrupt(error.to_string()))
         };
-        if self.last_restore_claim().await? > number {
+        if self.last_claim(Series::Restores).await? > number {
             return Ok(false);
         }
 
@@ -82,7 +115,7 @@ impl Bucket {
         if self.check_step("write to it", write_if_unchanged).await? {
             return Ok(true);
         }
-        if self.last_restore_claim().await? > number {
+        if self.last_claim(Series::Restores).await? > number {
             return Ok(false);
         }
 
@@ -103,13 +136,13 @@ mod tests {
     async fn only_the_first_claimant_gets_a_number() -> Result<()> {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let bucket = Bucket::configure(&BucketConfig::new(format!("file://{}", folder.path().display())))?;
-        assert_eq!(bucket.last_restore_claim().await?, 0);
+        assert_eq!(bucket.last_claim(Series::Restores).await?, 0);
 
-        assert!(bucket.claim_restore(9, "first").await?);
-        assert!(bucket.claim_restore(9, "first").await?);
-        assert!(!bucket.claim_restore(9, "second").await?);
-        assert!(bucket.claim_restore(10, "second").await?);
-        assert_eq!(bucket.last_restore_claim().await?, 10);
+        assert!(bucket.claim(Series::Restores, 9, "first").await?);
+        assert!(bucket.claim(Series::Restores, 9, "first").await?);
+        assert!(!bucket.claim(Series::Restores, 9, "second").await?);
+        assert!(bucket.claim(Series::Restores, 10, "second").await?);
+        assert_eq!(bucket.last_claim(Series::Restores).await?, 10);
         Ok(())
     }
 
@@ -126,8 +159,8 @@ mod tests {
             perhaps_shared_with: Vec::new(),
         };
         assert!(open()?.hand_over(&owner("lost"), 1, 0).await?);
-        assert!(open()?.claim_restore(1, "slow").await?);
-        assert!(open()?.claim_restore(2, "later").await?);
+        assert!(open()?.claim(Series::Restores, 1, "slow").await?);
+        assert!(open()?.claim(Series::Restores, 2, "later").await?);
 
         assert!(open()?.hand_over(&owner("later"), 2, 2).await?);
         assert!(!open()?.hand_over(&owner("slow"), 2, 1).await?);

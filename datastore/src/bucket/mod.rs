@@ -10,7 +10,7 @@ pub(crate) mod amendment;
 pub(crate) mod backend;
 pub(crate) mod breaker;
 pub(crate) mod buffers;
-mod claims;
+pub(crate) mod claims;
 pub(crate) mod clouds;
 pub(crate) mod config;
 pub(crate) mod connect;

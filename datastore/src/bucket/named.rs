@@ -15,6 +15,7 @@ use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use tokio::time::timeout;
 
+use super::claims::Series;
 use super::failure::{Failure, FailureKind};
 use super::stamp::Stamp;
 use super::{Bucket, CHECK_STEP_TIMEOUT};
@@ -154,7 +155,7 @@ impl Bucket {
         self.check_step("write to it", measure).await
     }
 
-    /// The bucket's epoch, which each failover raises. Fails if the bucket's stamp names another region than that of
+    /// The highest epoch that a failover or a recovery has written or claimed. Fails if the bucket's stamp names another region than that of
     /// `successor`, in whichever cluster.
     pub async fn epoch_for(&self, successor: &Owner) -> Result<u64> {
         if let Some(reason) = self
@@ -164,8 +165,10 @@ impl Bucket {
         {
             return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));
         }
-        self.check_step("read from it", async || fence::read_epoch(self).await)
-            .await
+        let written = self
+            .check_step("read from it", async || fence::read_epoch(self).await)
+            .await?;
+        Ok(written.max(self.last_claim(Series::Epochs).await?))
     }
 
     /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not

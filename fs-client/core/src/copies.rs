@@ -7,6 +7,7 @@
 //! 2. `close` and `fsync` return when the logs that the writer has seen are in enough regions ([`log_need`]).
 
 use metadata::wire::copies::InodePolicy;
+use multicast::safeguard::Safeguard;
 
 /// A requirement that `count` of the regions in `among` get a blob, or a group's log entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,28 +55,26 @@ impl Buckets<'_> {
 }
 
 /// The buckets that must still get a blob before an update names it. The regions in `holders` have the blob already. A
-/// blob that `is_new` has been offered to the writer's bucket, which is therefore not tried again.
+/// blob that `is_new` has been offered to the writer's bucket, which is tried again only if the others are too few.
 #[must_use]
 pub fn blob_need(policy: &InodePolicy, buckets: Buckets<'_>, holders: &[u16], is_new: bool) -> Need<u16> {
     let is_local = |region: &u16| (buckets.are_same)(buckets.local, *region);
     // Only copies in the writer's or the policy's buckets count: a failover may have given up any other region.
     let counts = |region: &u16| is_local(region) || policy.regions.iter().any(|one| (buckets.are_same)(*one, *region));
     let held = buckets.apart(&[], holders.iter().copied().filter(counts)).len();
-    let among = buckets.apart(
-        holders,
-        policy
-            .regions
-            .iter()
-            .copied()
-            .filter(|region| !(is_new && is_local(region))),
-    );
     // In all, the blob needs one bucket more than the further regions that the writer waits for.
-    let count = match policy.sync {
+    let missing = match policy.sync {
         0 => 0,
-        _ => (buckets.further(policy).count + 1)
-            .saturating_sub(held)
-            .min(among.len()),
+        _ => (buckets.further(policy).count + 1).saturating_sub(held),
     };
+
+    let mut among = buckets.apart(holders, policy.regions.iter().copied());
+    let are_others_enough = among.iter().filter(|region| !is_local(region)).count() >= missing;
+    if is_new && (are_others_enough || !Safeguard::DivertedCopies.is_on()) {
+        among.retain(|region| !is_local(region));
+    }
+    // The policy's buckets can be too few only after a failover, which says so.
+    let count = missing.min(among.len());
     Need { among, count }
 }
 
@@ -235,8 +234,8 @@ mod tests {
     }
 
     #[test]
-    fn diverted_blob_does_without_the_writers_bucket_and_a_shared_one_does_not() {
-        assert_eq!(blob(&[0, 1], 1, &[1], true).0, 0);
+    fn diverted_blob_does_without_the_writers_bucket_only_if_another_can_replace_it() {
+        assert_eq!(blob(&[0, 1], 1, &[1], true), (1, vec![0]));
         assert_eq!(blob(&[0, 1, 2], 1, &[1], true), (1, vec![2]));
         assert_eq!(blob(&[0, 1], 1, &[1], false), (1, vec![0]));
         assert_eq!(blob(&[0, 1], 1, &[4], false), (2, vec![0, 1]));

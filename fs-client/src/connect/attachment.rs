@@ -3,7 +3,7 @@
 //! The *topology* is the cluster's own list of regions, buckets, nodes and groups. It is applied on top of *the file*,
 //! this machine's `cluster.toml`, which may lack later changes. An attachment polls for changes, and passes them to the
 //! client, to its blob store and to the *ring*, which chooses the region's cache node for each blob. It ignores a
-//! topology that is older than the one it started with. Age is compared by *epoch*, the number of failovers so far, and
+//! topology that is older than the one it started with. Age is compared by *epoch*, which each failover raises, and
 //! then by version.
 
 use std::sync::Arc;
@@ -98,6 +98,9 @@ impl Attachment {
             first_rank,
         };
         learn_rules(&attachment.client, cluster, &attachment.region);
+        if cluster.region(&attachment.region).is_ok_and(|own| own.lost.is_some()) {
+            attachment.client.set_read_only(true);
+        }
         Ok((attachment, warnings))
     }
 
@@ -130,10 +133,10 @@ impl Attachment {
         self.present.send_replace(cluster.clone());
     }
 
-    /// Applies changes of the file and the topology for ever. Calls `on_removal` when the client's region is removed or
-    /// has failed over. Nothing more may be written to its bucket then.
+    /// Applies changes of the file and the topology for ever. The client refuses changes while its region is given up.
+    /// Calls `on_removal` when the region is removed. Nothing more may be written to its bucket then.
     pub async fn follow(self, file: Cluster, on_removal: impl Fn()) {
-        let mut is_removed = false;
+        let (access, access_changes) = watch::channel(Access::Write);
         let latest = parking_lot::Mutex::new(None);
         let changed = |live: &LiveConfig| {
             let cluster = live.cluster();
@@ -145,13 +148,14 @@ impl Attachment {
             self.client.forget_groups(&cluster.deleted_groups);
             let regions = cluster.regions.iter().chain(&cluster.removed_regions);
             for region in regions.filter(|region| region.name == self.region) {
-                // A client from before a failover must not write again when its region returns.
-                if !is_removed {
-                    self.client.set_read_only(region.is_read_only());
-                }
-                if !region.is_in_use() {
-                    is_removed = true;
+                if region.is_closing {
                     on_removal();
+                } else if region.lost.is_some() {
+                    access.send_replace(Access::GivenUp);
+                } else if region.is_read_only() {
+                    access.send_replace(Access::Read);
+                } else {
+                    access.send_replace(Access::Write);
                 }
             }
         };
@@ -167,8 +171,37 @@ impl Attachment {
         let live = LiveConfig::new(file, Topology::default());
         tokio::join!(
             topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed),
-            retry
+            retry,
+            enforce_access(&self.client, &self.region, access_changes)
         );
+    }
+}
+
+/// What the topology lets a region's clients do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Write,
+    Read,
+    /// As `Read`, from a failover until the region's return.
+    GivenUp,
+}
+
+/// Makes the client refuse changes while its region may not write. A mount must stay meanwhile: programs would
+/// otherwise go on writing, into the directory that it has covered.
+async fn enforce_access(client: &Client, region: &str, mut changes: watch::Receiver<Access>) {
+    while changes.changed().await.is_ok() {
+        let access = *changes.borrow_and_update();
+        if access == Access::GivenUp && !client.fs().is_read_only() {
+            tracing::error!(
+                region,
+                "the region was given up: refusing changes until `globalfs region return`"
+            );
+            // Each file keeps its error for its own `fsync` or `close`.
+            if let Err(error) = client.fs().writes().flush_files().await {
+                tracing::error!(%error, "some writes were not committed");
+            }
+        }
+        client.set_read_only(access != Access::Write);
     }
 }
 

@@ -133,7 +133,7 @@ pub async fn newest(client: &Client, file: &Cluster, timeout: Duration) -> Resul
 }
 
 /// Waits until the node answers. `None` if it has no replica to answer from.
-async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology>> {
+pub async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology>> {
     loop {
         match client.topology_at(node).await {
             Ok(found) => return Some(parse(found).map(Option::unwrap_or_default)),

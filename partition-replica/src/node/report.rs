@@ -162,8 +162,24 @@ impl NodeContext {
             log_bytes_max,
             log_kept_by: log.kept_by.map(|kept| kept.group.0),
             log_problem: too_long,
+            scarce_free_bytes: scarce_free_bytes(&self.config.data_dir),
         }
     }
+}
+
+/// A disk is nearly full if less than this percentage is free, and less than `AMPLE_FREE_BYTES`.
+const AMPLE_FREE_PERCENT: u64 = 5;
+const AMPLE_FREE_BYTES: u64 = 4 << 30;
+
+/// The free bytes on a directory's disk, if that is nearly full.
+fn scarce_free_bytes(directory: &std::path::Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(directory).ok()?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+    if free_bytes >= AMPLE_FREE_BYTES.min(total_bytes / 100 * AMPLE_FREE_PERCENT) {
+        return None;
+    }
+    Some(free_bytes)
 }
 
 fn resident_bytes() -> u64 {

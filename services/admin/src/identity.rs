@@ -25,6 +25,8 @@ use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, PrivateKey, Role, Serial, Trust};
 use serde_json::{Value, json};
 
+use crate::revocation;
+
 const REPLACED: &str = "replaced";
 const LIST_IS_FULL: &str = "the cluster's list of revoked certificates is full";
 /// An argument with fewer digits is a name, not a serial number: authorities draw long serial numbers.
@@ -83,6 +85,8 @@ pub struct Revocation {
     pub file: PathBuf,
     /// The cluster's topology lists them too.
     pub is_published: bool,
+    /// The regions that do not show the published revocation yet.
+    pub uninformed: Vec<String>,
 }
 
 /// Reads the certificate directory.
@@ -390,9 +394,16 @@ pub fn record_replaced(cluster: &Cluster, member: String) -> Result {
     record(cluster, &select(cluster, &[member], true)?).map(drop)
 }
 
-/// Adds certificates, and those of this machine's file `revoked`, to the topology. False if its list was full, and they
-/// were only taken off the roster.
-fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) -> Result<bool> {
+/// The result of [`publish`].
+struct Published {
+    /// False if the topology's list was full, and the certificates were only taken off the roster.
+    has_room: bool,
+    /// See [`Revocation::uninformed`].
+    uninformed: Vec<String>,
+}
+
+/// Adds certificates, and those of this machine's file `revoked`, to the topology.
+fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) -> Result<Published> {
     let trust = trust(file)?;
     let serials: BTreeSet<&Serial> = revoked
         .iter()
@@ -421,13 +432,14 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
         ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)?
     };
     let publishing = connect::with_client(&cluster, &client_options, async |client| {
-        topology::change(client, file, add).await
+        let changed = topology::change(client, file, add).await?;
+        Ok(revocation::uninformed_regions(client, &file.clone().with_topology(&changed)).await)
     });
-    process::runtime()?.block_on(publishing)?;
+    let uninformed = process::runtime()?.block_on(publishing)?;
     if cluster.is_topology_unknown {
         progress.warn(topology::unknown(&cluster));
     }
-    Ok(has_room)
+    Ok(Published { has_room, uninformed })
 }
 
 /// Revokes certificates, given by member or serial number, here and in the cluster. Only warns if it cannot publish.
@@ -453,7 +465,7 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         Err(failure) if cluster.enrolment.is_some() => return Err(failure),
         published => published,
     };
-    let is_only_unlisted = matches!(published, Ok(false));
+    let is_only_unlisted = published.as_ref().is_ok_and(|published| !published.has_room);
     if is_only_unlisted {
         progress.warn(format!(
             "{LIST_IS_FULL}, so only the roster locks these machines out: after a failover, check `globalfs token list`"
@@ -484,6 +496,7 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         revoked,
         file,
         is_published: published.is_ok(),
+        uninformed: published.map(|published| published.uninformed).unwrap_or_default(),
     })
 }
 

@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod backup;
+mod claim;
 pub mod compact;
 mod config_file;
 pub mod data;
@@ -25,6 +26,7 @@ pub mod place;
 pub mod profile;
 mod promises;
 pub mod region;
+pub mod revocation;
 pub mod roster;
 pub mod rules;
 pub mod source;

@@ -7,23 +7,28 @@
 //! and a failover writes an object with the topology's new epoch. A node looks for the marks before it starts, and
 //! again while it misses a peer or a bucket fails. Once it has seen a mark it refuses updates. It saves what it has
 //! seen in its data directory, so that it also refuses after a restart without any bucket.
+//!
+//! `group recover` gives up only some voters of one group. Its marks name them, and stop only that group on their nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{Bucket, BucketConfig};
-use futures::future::join_all;
-use multicast::ids::{GroupId, LogIndex};
+use futures::future::{join, join_all, try_join_all};
+use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::safeguard::Safeguard;
 use rand::seq::IndexedRandom;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 /// The file in a node's data directory that records its successor.
 const FILE_NAME: &str = "superseded";
+/// The file in a node's data directory that records the recoveries which have given up its replicas.
+const RECOVERIES_FILE_NAME: &str = "recoveries";
 /// The limit for reading or writing the marks of one bucket. A node starts without the answer of a slower bucket.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -38,6 +43,34 @@ enum Successor {
     Restore,
 }
 
+/// The mark of a recovery that has continued a group without a node's replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Recovered {
+    /// The epoch that the recovery has claimed.
+    pub epoch: u64,
+    /// The group.
+    pub group: GroupId,
+    /// A log index before the point at which the group's old and new logs fork.
+    pub before_fork: LogIndex,
+}
+
+impl Recovered {
+    /// The mark is all in its object's name, so that one listing finds a node's marks.
+    fn name(self, node: ReplicaId) -> String {
+        let folder = recoveries_folder(node);
+        format!("{folder}/{}-{}-{}", self.epoch, self.group.0, self.before_fork.0)
+    }
+
+    fn parse(name: &str) -> Option<Recovered> {
+        let mut numbers = name.rsplit('/').next()?.split('-');
+        Some(Recovered {
+            epoch: numbers.next()?.parse().ok()?,
+            group: GroupId(numbers.next()?.parse().ok()?),
+            before_fork: LogIndex(numbers.next()?.parse().ok()?),
+        })
+    }
+}
+
 /// What one node knows of its successor.
 #[derive(Clone)]
 pub struct Succession {
@@ -45,20 +78,19 @@ pub struct Succession {
     file: PathBuf,
     /// The greatest successor that the node has seen a mark of.
     known: Option<Successor>,
+    /// The marks of recoveries that the node has seen, the latest last.
+    recoveries: BTreeSet<Recovered>,
 }
 
 impl Succession {
     /// Reads what the node has remembered in its data directory.
     pub fn load(node: &Node, data: &Path) -> Result<Succession> {
         let file = data.join(FILE_NAME);
-        let read = || std::io::Result::Ok(serde_json::from_slice(&std::fs::read(&file)?)?);
-        let known = file.exists().then(read).transpose().or_kind_with(ErrorKind::Config, || {
-format!("{} records that the cluster has continued without this node, and cannot be read; delete it only if that no longer holds", file.display())
-})?;
         Ok(Succession {
             node: node.clone(),
+            known: recall(&file)?,
+            recoveries: recall(&file.with_file_name(RECOVERIES_FILE_NAME))?.unwrap_or_default(),
             file,
-            known,
         })
     }
 
@@ -87,9 +119,21 @@ format!("{} records that the cluster has continued without this node, and cannot
         }
     }
 
-    /// The groups that a failover has forced to continue outside the node's region. Each comes with a log index before
-    /// the point at which its old and new logs fork.
+    /// The groups that a failover or a recovery has forced to continue without this node. Each comes with a log index
+    /// before the point at which its old and new logs fork.
     pub fn forced_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
+        let mut groups = self.failed_over_groups(cluster);
+        // A later failover or restore may have continued from an earlier index, so a mark ends with it.
+        for mark in &self.recoveries {
+            if mark.epoch > cluster.epoch && Safeguard::RecoveryMarks.is_on() {
+                groups.insert(mark.group, mark.before_fork);
+            }
+        }
+        groups
+    }
+
+    /// The part of [`forced_groups`](Self::forced_groups) that a failover has taken from the node's region.
+    fn failed_over_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
         // A failover without `is_suspended` is of an older release or level, whose replicas do not know where their
         // log forks. It yields no groups.
         let lost = cluster
@@ -121,49 +165,114 @@ format!("{} records that the cluster has continued without this node, and cannot
         .await;
     }
 
-    /// Reads the marks in these regions' buckets, and saves a new successor if it makes the node refuse updates.
-    /// Buckets that fail are ignored.
+    /// Reads the marks in these regions' buckets. Buckets that fail are ignored.
     async fn check(&mut self, cluster: &Cluster, regions: Vec<&Region>) {
-        let reads = regions
-            .into_iter()
+        let successor_reads = regions
+            .iter()
             .map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
-        let found = join_all(reads)
-            .await
-            .into_iter()
-            .filter_map(|read| read.ok()?.ok()?)
-            .max();
-        if found <= self.known {
+        let recovery_reads = regions
+            .iter()
+            .map(|region| timeout(BUCKET_TIMEOUT, read_recoveries(cluster, region, self.node.id)));
+        let (successors, recoveries) = join(join_all(successor_reads), join_all(recovery_reads)).await;
+
+        for marks in recoveries.into_iter().filter_map(|read| read.ok()?.ok()) {
+            self.learn_recoveries(cluster, marks);
+        }
+        let successor = successors.into_iter().filter_map(|read| read.ok()?.ok()?).max();
+        self.learn_successor(cluster, successor);
+    }
+
+    /// Saves the marks that are new.
+    fn learn_recoveries(&mut self, cluster: &Cluster, marks: Vec<Recovered>) {
+        for mark in marks {
+            if mark.epoch > cluster.epoch && self.recoveries.insert(mark) {
+                tracing::warn!(
+                    group = cluster.group_name(mark.group),
+                    "the group was recovered without this node; a replica from before that refuses updates"
+                );
+                remember(&self.file.with_file_name(RECOVERIES_FILE_NAME), &self.recoveries);
+            }
+        }
+    }
+
+    /// Saves a new successor if it makes the node refuse updates.
+    fn learn_successor(&mut self, cluster: &Cluster, successor: Option<Successor>) {
+        if successor <= self.known {
             return;
         }
 
-        self.known = found;
+        self.known = successor;
         let Some(refusal) = self.refusal(cluster) else { return };
         tracing::error!("{refusal}");
-        let text = serde_json::json!(found).to_string();
-        if let Err(error) = net::replace_file(&self.file, &self.file.with_extension("new"), text.as_bytes(), None) {
-            tracing::warn!(%error, file = %self.file.display(), "cannot record the node's successor; check the disk");
-        }
+        remember(&self.file, &successor);
+    }
+}
+
+/// Reads what [`remember`] has written; `None` if there is no file.
+fn recall<T: DeserializeOwned>(file: &Path) -> Result<Option<T>> {
+    if !file.exists() {
+        return Ok(None);
+    }
+    let parsed = std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    parsed.or_kind_with(ErrorKind::Config, || {
+        format!(
+            "{} records that the cluster has continued without this node, and cannot be read; delete it only if that no \
+             longer holds",
+            file.display()
+        )
+    })
+}
+
+fn remember(file: &Path, marks: &impl Serialize) {
+    let text = serde_json::json!(marks).to_string();
+    if let Err(error) = net::replace_file(file, &file.with_extension("new"), text.as_bytes(), None) {
+        tracing::warn!(%error, file = %file.display(), "cannot record the node's successor; check the disk");
     }
 }
 
 /// Tells the nodes of a region that was given up, through every bucket that can be written. False if none can.
 pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
-    let mark = async |region: &Region| {
-        let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
-        Result::Ok(
-            bucket
-                .put_named(&mark_name(&lost.name), format!("{}\n", cluster.epoch).into())
-                .await?,
-        )
-    };
-    let marks = join_all(
-        cluster
-            .regions
-            .iter()
-            .map(|region| timeout(BUCKET_TIMEOUT, mark(region))),
-    )
-    .await;
-    marks.into_iter().any(|mark| matches!(mark, Ok(Ok(()))))
+    write_marks(cluster, &[mark_name(&lost.name)], cluster.epoch).await
+}
+
+/// The same for the voters that a recovery has given up.
+pub async fn mark_recovered(cluster: &Cluster, voters: &[ReplicaId], mark: Recovered) -> bool {
+    let names = Vec::from_iter(voters.iter().map(|voter| mark.name(*voter)));
+    write_marks(cluster, &names, mark.epoch).await
+}
+
+/// True if some bucket has taken all marks.
+async fn write_marks(cluster: &Cluster, names: &[String], epoch: u64) -> bool {
+    let writes = cluster
+        .regions
+        .iter()
+        .map(|region| timeout(BUCKET_TIMEOUT, write_marks_in(cluster, region, names, epoch)));
+    let written = join_all(writes).await;
+    written.into_iter().any(|result| matches!(result, Ok(Ok(()))))
+}
+
+async fn write_marks_in(cluster: &Cluster, region: &Region, names: &[String], epoch: u64) -> Result {
+    let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
+    let puts = names
+        .iter()
+        .map(|name| bucket.put_named(name, format!("{epoch}\n").into()));
+    try_join_all(puts).await?;
+    Ok(())
+}
+
+fn recoveries_folder(node: ReplicaId) -> String {
+    format!("globalfs-recoveries/{}", node.0)
+}
+
+/// The marks of recoveries that the bucket of `region` has for a node.
+async fn read_recoveries(cluster: &Cluster, region: &Region, node: ReplicaId) -> Result<Vec<Recovered>> {
+    let bucket = open(region).await?;
+    let objects = bucket.list_named(&recoveries_folder(node)).await?;
+    if !objects.is_empty() {
+        // This fails for another cluster's bucket, whose marks must not stop this node.
+        bucket.stamp_id(&cluster.owner_of_bucket(region)?).await?;
+    }
+    Ok(objects.iter().filter_map(|(name, _)| Recovered::parse(name)).collect())
 }
 
 /// The name of the object that holds the epoch of a region's last failover.
@@ -191,7 +300,8 @@ async fn read_marks(cluster: &Cluster, region: &Region, own_region: &str) -> Res
         .map(|epoch| Successor::Failover { epoch }))
 }
 
-async fn open(region: &Region) -> Result<Bucket> {
+/// Opens a region's bucket, without creating or checking it.
+pub async fn open(region: &Region) -> Result<Bucket> {
     let config = BucketConfig {
         create: false,
         ..region.bucket.clone()

@@ -56,8 +56,11 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
             let may_vote = |node: &&Node| {
                 node.region == *region && view.servers.get(&node.id).is_some_and(|server| server.may_vote)
             };
-            // Wait for several servers, so that the group does not depend on the first one that is up.
-            ready_in(cluster, view, region).len() >= cluster.nodes.iter().filter(may_vote).count().min(REDUNDANT_VOTERS)
+            // Wait for several servers, so that the group does not depend on the first one that is up. A region that is
+            // rebuilt on new machines has none at its return.
+            let awaited = cluster.nodes.iter().filter(may_vote).count().clamp(1, REDUNDANT_VOTERS);
+            let takes_groups = cluster.region(region).is_ok_and(|region| !region.is_read_only());
+            !takes_groups || ready_in(cluster, view, region).len() >= awaited
         }
         Chore::ApplyDefaults | Chore::StartBackup | Chore::RepairQuotas => true,
     }
@@ -132,8 +135,8 @@ async fn start_backup(operator: &Operator<'_>) -> Result {
     backup::switch_on_by_default(operator.client, operator.cluster, operator.progress).await
 }
 
-/// Moves a group back to its region, which has returned after a failover. Does nothing if the region is gone again, or
-/// if an operator has since deleted the group, spread it over regions, or chosen its members.
+/// Moves a group back to its region, which has returned after a failover. Does nothing if an operator has since
+/// removed the region, made it a mirror, deleted the group, spread it over regions, or chosen its members.
 async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &View) -> Result {
     let cluster = operator.cluster;
     match cluster.group(group) {

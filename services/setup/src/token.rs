@@ -182,8 +182,9 @@ fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {
     Ok(())
 }
 
-/// Ends the token with this short id. The machines that have joined with it stay.
-pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result {
+/// Ends the token with this short id. The machines that have joined with it stay. Returns the regions that do not show
+/// the revocation yet.
+pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result<Vec<String>> {
     roster::of(cluster)?;
     let end = |roster: &mut Roster| {
         let found = roster.tokens.iter_mut().find(|(known, _)| short(known) == id);
@@ -193,7 +194,8 @@ pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result {
         token.is_revoked = true;
         Ok(())
     };
-    roster::change(client, cluster, end).await.map(drop)
+    let changed = roster::change(client, cluster, end).await?;
+    Ok(admin::revocation::uninformed_regions(client, &changed).await)
 }
 
 /// The state of a token now: `open`, `revoked`, `spent` or `expired`.

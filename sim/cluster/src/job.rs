@@ -36,7 +36,10 @@ pub enum Job {
     /// Plays a part of the table. With `is_sample`, each command is killed at only one of its steps.
     Table { part: table::Part, is_sample: bool },
     /// Plays a fixed race.
-    Scenario(Scenario),
+    Scenario {
+        scenario: Scenario,
+        without: Option<Safeguard>,
+    },
 }
 
 impl Job {
@@ -84,6 +87,10 @@ impl Job {
         if let Job::Seed {
             without: Some(safeguard),
             ..
+        }
+        | Job::Scenario {
+            without: Some(safeguard),
+            ..
         } = self
         {
             ensure!(
@@ -95,7 +102,7 @@ impl Job {
             report::record(filter, || match &self {
                 Job::Seed { seed, steps, .. } => search::play(*seed, steps.as_deref()),
                 Job::Table { part, is_sample } => table::play(part, *is_sample),
-                Job::Scenario(scenario) => scenario::play(*scenario),
+                Job::Scenario { scenario, .. } => scenario::play(*scenario),
             });
             0
         })
@@ -126,12 +133,13 @@ impl fmt::Display for Job {
                     if *is_sample { " --sample" } else { "" }
                 )
             }
-            Job::Scenario(scenario) => {
+            Job::Scenario { scenario, without } => {
                 write!(
                     f,
                     "--scenario {}",
                     scenario.to_possible_value().ok_or(fmt::Error)?.get_name()
-                )
+                )?;
+                without.map_or(Ok(()), |safeguard| write!(f, " --without {safeguard:?}"))
             }
         }
     }

@@ -59,7 +59,7 @@ struct Args {
     #[arg(long, requires = "seed")]
     shrink: bool,
     /// Switch a safeguard off, to see whether the search finds its fault; a wrong name lists all
-    #[arg(long, value_name = "SAFEGUARD", conflicts_with_all = ["table", "scenario"], value_parser = safeguard_named)]
+    #[arg(long, value_name = "SAFEGUARD", conflicts_with = "table", value_parser = safeguard_named)]
     without: Option<Safeguard>,
     /// Play this many seeds
     #[arg(long, value_name = "COUNT")]
@@ -133,7 +133,11 @@ fn run(args: &Args) -> Result<bool> {
     }
 
     if let Some(scenario) = args.scenario {
-        return campaign::replay(&Job::Scenario(scenario), args.log.as_deref(), args.json);
+        let job = Job::Scenario {
+            scenario,
+            without: args.without,
+        };
+        return campaign::replay(&job, args.log.as_deref(), args.json);
     }
 
     if let Some(name) = &args.table {

@@ -268,7 +268,7 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
 }
 
 /// The main function of a mount's process. Connects as `globalfs mount` does, passes the client and its runtime to
-/// `started`, and ends like a real mount when a failover gives its region up.
+/// `started`, and ends like a real mount when its region is removed.
 fn serve(
     host: &Host,
     durability: Durability,
@@ -311,10 +311,10 @@ fn serve(
         }
         let _ = started.send((Box::leak(Box::new(attachment.client.clone())), Handle::current()));
 
-        let is_given_up = Arc::new(Notify::new());
-        let removal = is_given_up.clone();
+        let is_removed = Arc::new(Notify::new());
+        let removal = is_removed.clone();
         tokio::spawn(attachment.follow(file, move || removal.notify_one()));
-        is_given_up.notified().await;
+        is_removed.notified().await;
         Ok(())
     })
 }

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 
 use admin::fsck::tree;
-use admin::group::recover::{self, Recovery};
+use admin::group::recover;
 use admin::operator::Operator;
 use clap::Args;
 use cluster::config::Group;
@@ -23,7 +23,7 @@ pub const HELP: &str = "Examples:
 Use this only if a quorum of the group's disks is permanently lost. The replica named by --from, a voter or a \
 learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters \
 among them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A \
-voter that is not kept must never run again with its old disk.";
+voter that is not kept stops taking the group's updates when it sees the recovery in a bucket.";
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -35,6 +35,9 @@ pub struct RecoverArgs {
     /// Other members to keep [default: those that answer now]
     #[arg(long, value_name = "NODE")]
     keep: Vec<String>,
+    /// Go on although a failover or recovery has continued on these nodes, because they are permanently lost
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    give_up: Vec<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -45,30 +48,35 @@ pub struct RecoverArgs {
 /// Warns of possible losses, asks for confirmation, and forces the new membership.
 pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
-    let Recovery {
-        survivor,
-        keep,
-        warning,
-    } = recover::plan(operator, group, from, &args.keep).await?;
-    tell!("{warning}");
+    for name in &args.give_up {
+        operator.cluster.node(name)?;
+    }
+    let recovery = recover::plan(operator, group, from, &args.keep).await?;
+    tell!("{}", recovery.warning);
     confirm(group, args.yes)?;
 
-    recover::force(operator, group, from, &survivor, &keep).await?;
+    let unfenced = recover::run(operator, group, from, &recovery, &args.give_up).await?;
     // The group may have lost its half of updates that involved other groups, so names and inodes may disagree. This
     // finds and repairs such cases.
     let tree = tree::reconcile(operator, client_options).await;
 
-    let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
+    let kept: Vec<&String> = recovery.keep.iter().map(|node| &node.name).collect();
     match args.output.json {
         true => say!(
             "{}",
             json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
-            "lost_behind": survivor.last_index, "tree": tree })
+            "lost_behind": recovery.survivor.last_index, "tree": tree, "unfenced": unfenced })
         ),
         false => say!("group {} continues with {} as its only voter", group.name, from.name),
     }
     tree.lines().for_each(|line| tell!("{line}"));
-    Ok(if tree.needs_attention() {
+    if !unfenced.is_empty() {
+        tell!(
+            "no bucket has recorded the recovery, so {} would go on taking updates: never start them on their old disks",
+            unfenced.join(", ")
+        );
+    }
+    Ok(if tree.needs_attention() || !unfenced.is_empty() {
         Exit::Partly
     } else {
         Exit::Done

@@ -108,7 +108,9 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
         return tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return");
     }
 
-    tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
+    tell!(
+        "{name} is back, and its mounts take changes again. The nodes scrub its bucket and restore its copies; see `globalfs doctor`"
+    );
     tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
     for group in admin::roster::displaced_groups(cluster, region) {
         if cluster.is_planned(group) {

@@ -50,8 +50,8 @@ pub struct Topology {
     /// The cache nodes. Unlike the others they have no numbers, so a removed one is taken out.
     #[serde(default)]
     pub caches: Vec<CacheEntry>,
-    /// The number of failovers so far. It is also written to the buckets. A process that finds a higher number in a
-    /// bucket has missed a failover, and must delete nothing there.
+    /// The number that the last failover has claimed. It is also written to the buckets. A process that finds a higher
+    /// number in a bucket has missed a failover, and must delete nothing there.
     #[serde(default)]
     pub epoch: u64,
     /// The serial numbers of revoked certificates.

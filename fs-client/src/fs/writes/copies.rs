@@ -327,7 +327,7 @@ impl Writes<'_> {
     ) -> BTreeMap<Need<u16>, Vec<BlobRef>> {
         let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (blob, holders) in blobs {
-            let is_own = blob.id.writer == self.fs.session().0 || !Safeguard::ForeignBlobs.is_on();
+            let is_own = blob.id.writer == self.fs.session().0;
             late.entry(need(store, policy, blob, holders, is_own))
                 .or_default()
                 .push(blob.clone());

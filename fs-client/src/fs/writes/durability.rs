@@ -25,7 +25,7 @@ impl<'a> Writes<'a> {
     }
 
     /// The first half of [`Writes::flush_all`]. It uses up no report of a loss, so its caller may be interrupted.
-    pub(in crate::fs) async fn flush_files(self) -> FsResult<()> {
+    pub(crate) async fn flush_files(self) -> FsResult<()> {
         let mut result = Ok(());
         let mut flushing = tokio::task::JoinSet::new();
         for file in self.fs.table.files() {

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use cluster::config::{Cluster, Group, KEY_FILE, Region, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use datastore::Bucket;
+use datastore::{Bucket, Series};
 use fs_client::connect::{self, ClientOptions};
 use health::status;
 use maintenance::backup::archive::{Archive, bucket_failure};
@@ -217,7 +217,7 @@ async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Resul
         if !source
             .archive
             .bucket()
-            .claim_restore(number, &claimant)
+            .claim(Series::Restores, number, &claimant)
             .await
             .map_err(bucket_failure)?
         {
@@ -236,7 +236,13 @@ async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64)
             .stamp_id(&owner)
             .await
             .map_err(|error| overtaken(region, &error.to_string()))?;
-        if archive.bucket().last_restore_claim().await.map_err(bucket_failure)? > number {
+        if archive
+            .bucket()
+            .last_claim(Series::Restores)
+            .await
+            .map_err(bucket_failure)?
+            > number
+        {
             return Err(overtaken(region, "it has begun after this one"));
         }
     }

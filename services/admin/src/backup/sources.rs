@@ -13,7 +13,7 @@ use std::time::Duration;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Place, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
-use datastore::{BucketConfig, Keyring};
+use datastore::{BucketConfig, Keyring, Series};
 use futures::future::join_all;
 use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure, list, list_objects};
 use maintenance::backup::names::{self, Name};
@@ -153,7 +153,7 @@ impl Sources {
     async fn add(&mut self, regions: Vec<&Region>) {
         let read = async |region: &Region| {
             let (bucket, listing) = list(&region.bucket).await?;
-            let claimed = bucket.last_restore_claim().await.map_err(bucket_failure)?;
+            let claimed = bucket.last_claim(Series::Restores).await.map_err(bucket_failure)?;
             let archive = Archive::new(bucket, self.keys.clone());
             let has_record = listing.iter().any(|name| name == names::BUCKET_RECORD);
             let record = if has_record { archive.record().await } else { Ok(None) };

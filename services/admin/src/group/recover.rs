@@ -4,19 +4,24 @@
 //! describes what may be lost, and refuses a group that has a primary. `force` then makes the *survivor* the only
 //! voter, without consensus. The kept members follow it, and those that were voters vote again once they have caught
 //! up. An *incarnation* distinguishes a replica from earlier ones on the same node.
+//!
+//! The other voters may only be cut off, or may boot later. Like a failover, `run` therefore claims an epoch first, and
+//! leaves marks in the buckets at which those voters stop.
 
 use std::time::Duration;
 
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::client_failure;
+use maintenance::succession::{self, Recovered};
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ForceRefused;
-use multicast::ids::{Incarnation, ReplicaId};
+use multicast::ids::{Incarnation, LogIndex, ReplicaId};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
 
+use crate::claim::{self, Claim, Replica};
 use crate::operator::{Operator, primary_of};
 
 /// A replica that has heard from its primary within this many ms still has one.
@@ -24,7 +29,7 @@ pub const SILENCE_MIN_MS: u64 = 1000;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// A recovery that was checked and not carried out yet. [`force`] carries it out.
+/// A recovery that was checked and not carried out yet. [`run`] carries it out.
 pub struct Recovery<'a> {
     /// The replica from which the group continues.
     pub survivor: GroupStatus,
@@ -39,7 +44,7 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
     let statuses = complete_statuses(operator, group).await?;
     let survivor = survivor(group, from, &statuses)?;
     let keep = keep(operator, named, group, from, &survivor, &statuses)?;
-    let warning = warning(operator, group, from, &survivor, &keep, &statuses);
+    let mut warning = warning(operator, group, from, &survivor, &keep, &statuses);
     if primary_of(group.id, statuses).is_some() {
         let problem = format!(
             "group {} has a primary and needs no recovery. Replace lost voters with `globalfs group replace`; nothing \
@@ -48,6 +53,10 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
+    if claim::reachable_buckets(operator.cluster).await.is_empty() {
+        warning +=
+            "\nNo bucket answers. Another recovery may therefore be under way, and nothing will stop those voters.";
+    }
     Ok(Recovery {
         survivor,
         keep,
@@ -55,8 +64,80 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
     })
 }
 
+/// Carries out a recovery. Returns the names of the voters that it has given up and could not fence. `given_up` names
+/// the nodes whose own failover or recovery the operator overrules.
+pub async fn run(
+    operator: &Operator<'_>,
+    group: &Group,
+    from: &Node,
+    recovery: &Recovery<'_>,
+    given_up: &[String],
+) -> Result<Vec<String>> {
+    let Recovery { survivor, keep, .. } = recovery;
+    let winners = Vec::from_iter(keep.iter().copied().chain([from]));
+    let mut claim = Claim {
+        command: format!("group recover {}", group.name),
+        winners: winners.iter().map(|node| node.name.clone()).collect(),
+        survivors: [replica(from, survivor)].into(),
+        ..Claim::default()
+    };
+    let mut lost_voters = Vec::new();
+    for member in &survivor.members {
+        if winners.iter().any(|node| node.id.0 == member.node) {
+            continue;
+        }
+        claim.lost_replicas.insert(Replica {
+            group: group.id.0,
+            node: member.node,
+            incarnation: member.incarnation.clone(),
+        });
+        if member.role == MembershipRole::Voter {
+            lost_voters.push(ReplicaId(member.node));
+        }
+    }
+    let epoch = claim::next_epoch(operator, &claim, given_up).await?;
+
+    // The marks follow the force, which a group that lives refuses. They would stop its voters for good.
+    request_force(operator, group, from, survivor, keep).await?;
+    let mut is_fenced = false;
+    if let Some(epoch) = epoch {
+        let mark = Recovered {
+            group: group.id,
+            epoch,
+            before_fork: LogIndex(survivor.committed_index),
+        };
+        is_fenced = succession::mark_recovered(operator.cluster, &lost_voters, mark).await;
+    }
+    await_primary(operator, group, from).await?;
+
+    if is_fenced {
+        return Ok(Vec::new());
+    }
+    Ok(lost_voters.into_iter().map(|voter| operator.name(voter)).collect())
+}
+
+/// A node's replica, as claims name it.
+pub(crate) fn replica(node: &Node, status: &GroupStatus) -> Replica {
+    Replica {
+        group: status.group,
+        node: node.id.0,
+        incarnation: status.incarnation.clone(),
+    }
+}
+
 /// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
-pub async fn force(
+pub(crate) async fn force(
+    operator: &Operator<'_>,
+    group: &Group,
+    from: &Node,
+    survivor: &GroupStatus,
+    keep: &[&Node],
+) -> Result {
+    request_force(operator, group, from, survivor, keep).await?;
+    await_primary(operator, group, from).await
+}
+
+async fn request_force(
     operator: &Operator<'_>,
     group: &Group,
     from: &Node,
@@ -90,21 +171,16 @@ pub async fn force(
         tokio::time::sleep(PAUSE).await;
     };
     match reply {
-        Reply::Operated(Operated::Logged(_)) => {}
-        Reply::Operated(Operated::Refused(refusal)) => {
-            return Err(Failure::new(
-                ErrorKind::Conflict,
-                format!("group {}: {refusal}; nothing was changed", group.name),
-            ));
-        }
-        other => {
-            return Err(Failure::new(
-                ErrorKind::Other,
-                format!("unexpected reply to the recovery request: {other:?}"),
-            ));
-        }
+        Reply::Operated(Operated::Logged(_)) => Ok(()),
+        Reply::Operated(Operated::Refused(refusal)) => Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("group {}: {refusal}; nothing was changed", group.name),
+        )),
+        other => Err(Failure::new(
+            ErrorKind::Other,
+            format!("unexpected reply to the recovery request: {other:?}"),
+        )),
     }
-    await_primary(operator, group, from).await
 }
 
 /// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
@@ -241,7 +317,7 @@ What may be lost:
   - this group's part of multi-group updates that other groups have already executed: those are repaired and listed;
   - snapshots lose those updates too.
 Members that follow: {kept}. Voters that are given up: {given_up}.
-Those voters must never run again with their old disks; updates that only they have are lost."
+Those voters stop when they see the recovery in a bucket; updates that only they have are lost."
     )
 }
 

@@ -1,7 +1,8 @@
 //! Lets the cluster continue without a region.
 //!
-//! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
-//! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
+//! The region may only be cut off, so the order matters: the failover claims its epoch against rivals and fences the
+//! buckets before any group is forced, and the topology says that the region is lost before its groups continue
+//! elsewhere. Every step can be repeated.
 //!
 //! Terms:
 //! - To *fence* a bucket is to raise the epoch that is stored in it, so that the lost region deletes nothing there.
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 use super::rescue::rescue;
 use super::risk::{self, Risk, Standing};
 use super::suspension::Suspension;
+use crate::claim::{self, Claim};
 use crate::fsck::tree::{self, Reconciled};
 use crate::group::recover;
 use crate::operator::Operator;
@@ -179,7 +181,11 @@ pub async fn run<'a>(
 
     // A repeated failover finds the region marked as lost, and does not raise the epoch again.
     let store = connect::store_unchecked(cluster, client_options, None)?;
-    let epoch = cluster.epoch + u64::from(region.lost.is_none());
+    let epoch = if region.lost.is_some() {
+        cluster.epoch
+    } else {
+        claim_epoch(operator, plan).await?
+    };
     let unfenced = fence(cluster, &store, epoch).await?;
     // The topology is stored in `global`, so that group alone is forced before the region is marked as lost.
     for one in plan.forced().filter(|one| one.group.id == GroupId::GLOBAL) {
@@ -283,6 +289,29 @@ pub async fn run<'a>(
         tree,
         document: report,
     })
+}
+
+/// Claims the failover's epoch, and fails if another side of a cut has claimed one against this side.
+async fn claim_epoch(operator: &Operator<'_>, plan: &Plan<'_>) -> Result<u64> {
+    let lost = &plan.region.name;
+    let mut claim = Claim {
+        command: format!("region failover {lost}"),
+        ..Claim::default()
+    };
+    for node in operator.cluster.nodes.iter().filter(|node| node.region == *lost) {
+        claim.lost_nodes.insert(node.name.clone());
+    }
+    for (node, _) in plan.risk.standings.iter().flat_map(|standing| &standing.outside) {
+        claim.winners.insert(node.name.clone());
+    }
+    for standing in plan.forced() {
+        let (node, survivor) = &standing.outside[0];
+        claim.survivors.insert(recover::replica(node, survivor));
+    }
+
+    let epoch = claim::next_epoch(operator, &claim, &plan.given_up).await?;
+    let problem = "no bucket can be written from here, so nothing was changed: see `globalfs doctor`";
+    epoch.ok_or_else(|| Failure::new(ErrorKind::Unavailable, problem))
 }
 
 /// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.

@@ -144,12 +144,6 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
         present.clone()
     };
     let own = present.region(region).or_else(|_| cluster.region(region))?;
-    if own.lost.is_some() {
-        return Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("region {region} was given up: mount from another region, or see `globalfs region return`"),
-        ));
-    }
     let is_mirror = own.is_read_only();
     Ok(Location { cluster, is_mirror })
 }
@@ -243,6 +237,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         let point = plan.point.display().to_string();
         warnings.extend([mount.warnings(), &host::warnings()].concat());
         warnings.extend(log.warning());
+        warnings.extend(given_up_warning(&plan));
         if plan.cluster.is_topology_unknown && !is_successor {
             warnings.push(format!(
                 "at the mount's start, {}; unmount and mount again if this region is a mirror",
@@ -305,7 +300,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             () = is_removed.notified() => {
                 tracing::error!(
                     region,
-                    "the region was removed from the cluster or given up: unmounting; mount from another region"
+                    "the region was removed from the cluster: unmounting; mount from another region"
                 );
             }
             waited = mount.wait() => {
@@ -340,6 +335,16 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         closed?;
         Ok(())
     })
+}
+
+/// The mount of a region that was given up starts all the same, so that programs do not write to the bare directory.
+fn given_up_warning(plan: &Plan) -> Option<String> {
+    let region = plan.cluster.region(&plan.client_options.region).ok()?;
+    region.lost.as_ref()?;
+    Some(format!(
+        "region {} was given up, so this mount refuses changes until `globalfs region return`; or mount from another region",
+        region.name
+    ))
 }
 
 /// Connects to the cluster and mounts, or takes over the inherited mount. Also returns warnings for the user. Sets

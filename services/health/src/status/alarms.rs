@@ -12,8 +12,8 @@ use serde::Serialize;
 
 use super::outage::Outage;
 use super::{
-    GroupView, NodeReport, backup, broken_buckets, certificates, clocks, clones, copies, halts, imports, lag, links,
-    quarantined, voters,
+    GroupView, NodeReport, backup, broken_buckets, certificates, clocks, clones, copies, disks, halts, imports, lag,
+    links, quarantined, voters,
 };
 use crate::names::region_name;
 
@@ -236,6 +236,7 @@ fn problems(
     }
 
     found.extend(clocks::problems(nodes));
+    found.extend(disks::problems(nodes));
     let outdated = outdated_nodes(nodes);
     for name in &outdated {
         found.push((

@@ -10,6 +10,7 @@ pub mod certificates;
 pub mod clocks;
 pub mod clones;
 pub mod copies;
+mod disks;
 pub mod following;
 pub mod halts;
 pub mod imports;

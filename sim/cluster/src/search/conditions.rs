@@ -14,7 +14,6 @@ use sim_engine::rng::Rnd;
 use sim_machine::kernel::{self, MachineState};
 use sim_machine::network::{self, Line};
 
-use super::model::LAG;
 use super::world::World;
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::Host;
@@ -214,15 +213,7 @@ pub fn fail_bucket(world: &mut World, random: &mut Rnd) -> Checked {
         move |is_on| bucket.count_outage(is_on),
     )?;
 
-    // Mounts divert their blobs until they try the bucket again, so the model counts it as unavailable for longer.
-    let until = world
-        .conditions
-        .iter()
-        .map(|condition| condition.until)
-        .max()
-        .unwrap_or_default()
-        + LAG;
-    world.model.lock().unavailable_until.insert(region, until);
+    world.model.lock().failed_buckets.insert(region);
     Ok(())
 }
 

@@ -11,6 +11,7 @@
 mod checks;
 pub mod commands;
 mod conditions;
+pub mod forks;
 mod imports;
 mod lake;
 mod losses;
@@ -49,6 +50,10 @@ const IMPORTS_STEP: usize = 100;
 const SHARING_STREAM: u64 = 1002;
 /// As `IMPORTS_STEP`, for the shared caches.
 const SHARING_STEP: usize = 101;
+/// The stream of the step in `forks`.
+const FORK_STREAM: u64 = 1003;
+/// As `IMPORTS_STEP`, for that step. It leaves no usable cluster, and so follows the final checks.
+const FORK_STEP: usize = 102;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
@@ -123,7 +128,9 @@ fn weighted(random: &mut Rnd, choices: &[(u64, Step)]) -> Step {
 
 /// The numbers of all steps of a seed.
 pub fn all_steps(seed: u64) -> Vec<usize> {
-    (0..plan(seed).len()).chain([IMPORTS_STEP, SHARING_STEP]).collect()
+    (0..plan(seed).len())
+        .chain([IMPORTS_STEP, SHARING_STEP, FORK_STEP])
+        .collect()
 }
 
 /// Plays all steps of a seed, or only the `chosen` ones. The argument of `chance` is in thousandths.
@@ -173,5 +180,11 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     world.heal();
     checks::follow_doctor(&mut world)?;
     checks::read_files(&mut world)?;
-    checks::origins(&world)
+    checks::origins(&world)?;
+
+    if is_chosen(FORK_STEP) {
+        note("", format_args!("---- step {FORK_STEP}"));
+        forks::give_up_living_servers(&mut world, &mut Rnd::new(seed, FORK_STREAM))?;
+    }
+    Ok(())
 }

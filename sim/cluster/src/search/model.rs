@@ -103,9 +103,10 @@ pub struct Model {
     losses_ended: usize,
     /// How many of `losses` have hit only a bucket's contents.
     damaged_buckets: usize,
-    /// For each region that was lost or whose bucket was down, the time at which that outage ends. Until then, writers
-    /// may do without the region.
+    /// For each region that was lost, the time of its return. Until then, writers may do without the region.
     pub unavailable_until: BTreeMap<usize, Duration>,
+    /// The regions whose buckets have been down, so that their writers may have used other buckets.
+    pub failed_buckets: BTreeSet<usize>,
     /// The region that stands in for each lost one.
     pub substitutes: BTreeMap<usize, usize>,
     /// For each content that `work::unpack` writes, the writer's region.
@@ -153,7 +154,7 @@ impl Model {
     pub fn expected_origins(&self) -> Vec<(String, usize)> {
         let origins = self.origins.iter().map(|(path, (_, region))| (path.clone(), *region));
         origins
-            .filter(|(_, region)| !self.unavailable_until.contains_key(region))
+            .filter(|(_, region)| !self.unavailable_until.contains_key(region) && !self.failed_buckets.contains(region))
             .collect()
     }
 

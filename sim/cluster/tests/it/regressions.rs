@@ -97,11 +97,6 @@ fn return_of_a_region_lists_no_intact_file() {
 }
 
 #[test]
-fn file_of_another_region_gets_its_copy_when_it_is_linked() {
-    expect_safeguard("--seed 1555 --steps 0,1,5,6", "ForeignBlobs", "lacks its contents");
-}
-
-#[test]
 fn failover_waits_for_a_silent_member() {
     expect_safeguard("--seed 731502 --steps 0,1,9,10", "SilentMembers", "under a promise");
 }
@@ -269,4 +264,37 @@ fn scrub_of_an_emptied_bucket_ends_in_time_among_many_far_groups() {
 #[test]
 fn remedy_works_although_an_interrupted_change_has_left_a_suspended_region_on_the_top() {
     expect_pass("--seed 1799060040601073");
+}
+
+#[test]
+fn one_of_two_rival_failovers_is_refused() {
+    expect_safeguard("--scenario rival-failovers", "Claims", "not exactly one winner");
+}
+
+#[test]
+fn voter_that_a_recovery_has_given_up_acknowledges_no_write() {
+    expect_safeguard("--scenario recovery-beside-living-voter", "RecoveryMarks", "both sides");
+}
+
+#[test]
+fn revocation_names_a_silent_region() {
+    expect_safeguard(
+        "--scenario revocation-before-failover",
+        "Revocations",
+        "hides that a region lacks it",
+    );
+}
+
+#[test]
+fn mount_and_group_wait_for_a_region_that_returns_on_a_new_server() {
+    expect_pass("--scenario region-on-new-server");
+}
+
+#[test]
+fn fsync_fails_while_too_few_buckets_work() {
+    expect_safeguard(
+        "--scenario sync-with-failing-bucket",
+        "DivertedCopies",
+        "too few copies",
+    );
 }

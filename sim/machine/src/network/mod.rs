@@ -27,6 +27,8 @@ pub struct Line {
     pub delay: Duration,
     /// Nothing passes.
     pub is_cut: bool,
+    /// Nothing passes between machines. Requests to buckets pass.
+    pub are_machines_parted: bool,
     /// Bulk data between nodes wait, as on a congested line. Votes and requests pass.
     pub is_bulk_stalled: bool,
     /// Requests to buckets wait.
@@ -62,7 +64,8 @@ fn route(from: Process, to: Process) -> Route {
         let sender = kernel.machine_of(from);
         let receiver = kernel.machine_of(to);
         let line = line(sender.region, receiver.region, |line| *line);
-        let is_cut = !is_local && (line.is_cut || sender.is_isolated || receiver.is_isolated);
+        let is_cut =
+            !is_local && (line.is_cut || line.are_machines_parted || sender.is_isolated || receiver.is_isolated);
         let is_frozen = sender.is_frozen || receiver.is_frozen;
         Route {
             line,

@@ -223,21 +223,15 @@ fn blob_from_the_only_other_region_is_copied_into_the_own_bucket() {
     run_paused(async {
         let setup = Setup::new(Durability::Call).await;
         let (node, file) = make_file(&setup.fs, setup.dir, "file").await;
-        setup
-            .fs
-            .writes()
-            .set_inode_policy(
-                node,
-                &InodePolicy {
-                    regions: vec![0, 1],
-                    sync: 1,
-                },
-            )
-            .await
-            .unwrap();
+        let policy = |sync| InodePolicy {
+            regions: vec![0, 1],
+            sync,
+        };
+        setup.fs.writes().set_inode_policy(node, &policy(0)).await.unwrap();
         setup.fail(&[0], Some(Fault::Deny));
         write(&setup.fs, &file, 0, &[7; LEN]).await;
         setup.fs.writes().flush(&file).await.unwrap();
+        setup.fs.writes().set_inode_policy(node, &policy(1)).await.unwrap();
 
         setup.fail(&[0], None);
         setup.observer.writes().copy_whole_file(node).await.unwrap();

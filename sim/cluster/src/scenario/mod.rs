@@ -7,6 +7,8 @@
 //! it *rests*, and uploads only rarely. A failover's *substitute* is the region that keeps copies in place of the lost
 //! one.
 
+mod histories;
+
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -35,6 +37,16 @@ pub enum Scenario {
     LateSubstitute,
     /// The backup is verified while `global` is silent and another group takes writes
     VerifyWithoutGlobal,
+    /// Two regions fail each other over at once
+    RivalFailovers,
+    /// A group is recovered while its voter is only parted
+    RecoveryBesideLivingVoter,
+    /// A machine and a token are revoked in a region that is then failed over
+    RevocationBeforeFailover,
+    /// A region is failed over while its mount runs, and returns on a new server
+    RegionOnNewServer,
+    /// A file is synced under `--sync 1` while one of two buckets is down
+    SyncWithFailingBucket,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -43,6 +55,11 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::RemovalOfSoleReplica => removal_of_sole_replica(),
         Scenario::LateSubstitute => late_substitute(),
         Scenario::VerifyWithoutGlobal => verify_without_global(),
+        Scenario::RivalFailovers => histories::rival_failovers(),
+        Scenario::RecoveryBesideLivingVoter => histories::recovery_beside_living_voter(),
+        Scenario::RevocationBeforeFailover => histories::revocation_before_failover(),
+        Scenario::RegionOnNewServer => histories::region_on_new_server(),
+        Scenario::SyncWithFailingBucket => histories::sync_with_failing_bucket(),
     }
 }
 

@@ -1,0 +1,70 @@
+//! Tells whether a failover could undo a revocation.
+//!
+//! Revocations are part of the topology, which a quorum of `global` commits. That quorum may lie in one region, and a
+//! failover continues from a replica elsewhere. A revocation is therefore safe only once every region with a replica
+//! of `global` has it.
+
+use std::time::Duration;
+
+use cluster::config::{Cluster, Node, Region};
+use fs_client::Client;
+use fs_client::connect::topology;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use multicast::safeguard::Safeguard;
+use tokio::time::{sleep, timeout};
+
+/// How long a region may take to show the revocation.
+const PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until every region has the topology of `cluster`. Returns the names of those that do not show it in time.
+pub async fn uninformed_regions(client: &Client, cluster: &Cluster) -> Vec<String> {
+    if !Safeguard::Revocations.is_on() {
+        return Vec::new();
+    }
+    let regions = Vec::from_iter(cluster.regions.iter().filter(|region| region.is_in_use()));
+    let waits = regions
+        .iter()
+        .map(|region| timeout(PATIENCE, await_region(client, cluster, region)));
+
+    let mut uninformed = Vec::new();
+    for (region, waited) in regions.iter().zip(join_all(waits).await) {
+        if waited.is_err() {
+            uninformed.push(region.name.clone());
+        }
+    }
+    uninformed
+}
+
+/// Says what it means that these regions lack a revocation.
+pub fn warning(uninformed: &[String]) -> String {
+    format!(
+        "the revocation has not reached {}: it does not apply there yet, and a failover would undo it. When the nodes \
+         there answer, or after the failover, repeat the command with the printed serial number or id",
+        uninformed.join(", ")
+    )
+}
+
+/// Returns once a node of the region has the topology, or all of them have said that they have no replica of `global`.
+async fn await_region(client: &Client, cluster: &Cluster, region: &Region) {
+    let nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
+    let mut waits = FuturesUnordered::from_iter(nodes.map(|node| await_node(client, cluster, node)));
+    while let Some(has_replica) = waits.next().await {
+        if has_replica {
+            return;
+        }
+    }
+}
+
+/// Waits until the node's replica has the topology. False if the node has no replica.
+async fn await_node(client: &Client, cluster: &Cluster, node: &Node) -> bool {
+    loop {
+        match topology::topology_at(client, node.id).await {
+            None => return false,
+            Some(Ok(stored)) if stored.rank() >= (cluster.epoch, cluster.topology_version) => return true,
+            Some(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}

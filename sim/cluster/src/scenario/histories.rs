@@ -1,0 +1,187 @@
+//! Fixed scenarios in which a failover or a recovery begins a new history, and the old one must neither go on nor be
+//! forgotten.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fs_client::{Durability, Errno, Error};
+
+use crate::fleet::Fleet;
+use crate::host::{Host, eventually, items};
+use crate::mount::{self, Mount};
+use crate::report::{Checked, Failure, note, require};
+use crate::search::forks::{self, Side};
+
+/// The time in which a mount hears of a change of the topology, and the servers finish a chore.
+const PATIENCE: Duration = Duration::from_mins(2);
+/// The time after which the others know that a server is down.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// Two regions with one server each, and a directory in each.
+fn two_regions() -> Checked<Fleet> {
+    let mut fleet = Fleet::set_up(&[1, 1], "deadline = '10s'\n", true)?;
+    for (region, directory) in ["/us", "/eu"].into_iter().enumerate() {
+        let mount = Mount::start(&fleet.add_client(region)?, Durability::Call)?;
+        mount.make_directories(directory)?;
+        mount.process.kill();
+    }
+    sleep(SILENCE);
+    Ok(fleet)
+}
+
+fn side(fleet: &mut Fleet, region: usize) -> Checked<Side> {
+    Side::start(fleet, region)?.ok_or_else(|| Failure::new("a region has no server", region))
+}
+
+fn halt(server: &Host) {
+    note(&server.name, "dies");
+    server.machine.halt();
+    sleep(SILENCE);
+}
+
+fn fail_over(operator: &Host, region: &str) -> Checked {
+    let line = format!("region failover {region} --yes --list ~/failover.json");
+    operator.run(&line)?.expect(&[0, 6]).map(drop)
+}
+
+/// Exactly one of two failovers succeeds, and the other side stops, also after a reboot.
+pub fn rival_failovers() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    let directories = ["/us".into(), "/eu".into()];
+    forks::part(1);
+
+    let by_us = us.server.start(&Side::failover_of(&eu), "");
+    let by_eu = eu.server.start(&Side::failover_of(&us), "");
+    let results = [by_us.finish()?, by_eu.finish()?];
+    let mut codes = [results[0].code, results[1].code];
+    codes.sort_unstable();
+    let refusal = 9;
+    require(
+        forks::has_continued(&results[0]) != forks::has_continued(&results[1]) && codes[1] == refusal,
+        "two failovers have not exactly one winner",
+        format!("{codes:?}"),
+    )?;
+    forks::expect_one_history(&us, &eu, &directories)?;
+
+    for server in &fleet.servers {
+        server.machine.halt();
+        Fleet::boot(server);
+    }
+    forks::expect_one_history(&us, &eu, &directories)
+}
+
+/// The voter that a recovery gives up is only parted. It stops, also after a reboot without any bucket.
+pub fn recovery_beside_living_voter() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    let directories = ["/eu".into()];
+    forks::part(1);
+
+    us.server.must("group recover eu --from us-1 --yes")?;
+    forks::expect_one_history(&us, &eu, &directories)?;
+
+    eu.server.machine.halt();
+    eu.server.machine.state(|machine| machine.is_denied = true);
+    Fleet::boot(&eu.server);
+    forks::expect_one_history(&us, &eu, &directories)
+}
+
+/// Revocations that only one region has are reported. Repeated after the failover, they hold.
+pub fn revocation_before_failover() -> Checked {
+    let mut fleet = two_regions()?;
+    let stolen = fleet.add_client(1)?;
+    let us = &fleet.servers[0];
+    let eu = &fleet.servers[1];
+    let token = us.must("token client --json")?.json();
+    let token_id = token["id"].as_str().unwrap_or_default();
+    sleep(SILENCE);
+
+    halt(eu);
+    let revocations = [
+        format!("identity revoke {} --json", stolen.name),
+        format!("token revoke {token_id} --json"),
+    ];
+    for line in &revocations {
+        let done = us.run(line)?;
+        let is_reported = done.code == 6 && done.json()["uninformed"][0] == "eu";
+        require(is_reported, "a revocation hides that a region lacks it", done.said())?;
+    }
+
+    halt(us);
+    Fleet::boot(eu);
+    sleep(SILENCE);
+    fail_over(eu, "us")?;
+    for line in &revocations {
+        eu.must(line)?;
+    }
+
+    let listed = eu.must("token list --json")?.json();
+    let is_token_revoked = items(&listed["tokens"]).any(|token| token["id"] == token_id && token["state"] == "revoked");
+    let is_machine_listed = items(&listed["machines"]).any(|machine| machine["name"] == stolen.name);
+    require(
+        is_token_revoked && !is_machine_listed,
+        "a repeated revocation has no effect",
+        listed,
+    )
+}
+
+/// The region returns on a new server. Its old mount refuses changes until then, and its group moves back.
+pub fn region_on_new_server() -> Checked {
+    let mut fleet = two_regions()?;
+    let mount = Mount::start(&fleet.add_client(1)?, Durability::Call)?;
+    let content = Bytes::from_static(b"content");
+    let us = fleet.servers[0].clone();
+    halt(&fleet.servers.remove(1));
+
+    fail_over(&us, "eu")?;
+    eventually(PATIENCE, || {
+        let created = mount.create("/eu/file", content.clone());
+        let is_refused = matches!(created, Err(Error::Posix(Errno::EROFS)));
+        require(
+            is_refused,
+            "the mount of a lost region does not refuse changes",
+            format!("{created:?}"),
+        )
+    })?;
+
+    us.must("node remove eu-1 --lost")?;
+    // The return cannot give the region its learners yet.
+    us.run("region return eu --yes")?.expect(&[0, 6])?;
+    sleep(Duration::from_secs(30));
+    let advice = us.run("doctor")?.said();
+    require(
+        advice.contains("moving group eu back to eu"),
+        "`doctor` hides that a group is away",
+        advice,
+    )?;
+
+    let new = fleet.add_server(1)?;
+    eventually(PATIENCE, || {
+        let listed = us.must("group list --json")?.json();
+        let groups = items(&listed["groups"]).filter(|group| group["name"] == "eu");
+        let mut members = groups.flat_map(|group| items(&group["members"]));
+        let is_home = members.any(|member| member["node"] == new.name && member["state"] == "primary");
+        require(is_home, "a group does not move back to its region", &listed)
+    })?;
+    eventually(PATIENCE, || Ok(mount.create("/eu/file", content.clone())?))
+}
+
+/// While one of two buckets is down, a file cannot have the two copies of `--sync 1`.
+pub fn sync_with_failing_bucket() -> Checked {
+    let mut fleet = two_regions()?;
+    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    let content = mount::content("orders", 300_000);
+    fleet.operator().must("data set /us --regions us,eu --sync 1")?;
+    mount.catch_up()?;
+
+    fleet.buckets[0].count_outage(true);
+    let created = mount.create("/us/during", content.clone());
+    require(created.is_err(), "`fsync` acknowledges too few copies", "/us/during")?;
+
+    fleet.buckets[0].count_outage(false);
+    eventually(PATIENCE, || Ok(mount.create("/us/after", content.clone())?))
+}
