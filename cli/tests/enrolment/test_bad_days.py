@@ -338,3 +338,22 @@ def test_all_servers_get_a_new_address(cluster):
     with cluster.visit("us") as mount, writer(mount, "/work") as written:
         pass
     read_anew(cluster, "us", written)
+
+
+def test_status_and_doctor_tell_of_a_disk_that_is_nearly_full(cluster):
+    node = cluster.blank(Node)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "disk", node.folder], check=True)
+    try:
+        node.start("setup", *cluster.place(), "--region", "us", *on_folder(cluster, "us"))
+        cluster.adopt(node)
+        assert "nearly full" not in node.run("status", codes=(0, 5)).stdout
+
+        disk = os.statvfs(node.folder)
+        with (node.folder / "ballast").open("wb") as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, disk.f_bavail * disk.f_frsize - (40 << 20))
+        # The exit code of `doctor` is about promises.
+        for command, code in [("status", 5), ("doctor", 0)]:
+            done = node.run(command, codes=(code,))
+            assert "the disk of node us-1 is nearly full" in " ".join((done.stdout + done.stderr).split())
+    finally:
+        subprocess.run(["umount", "--lazy", node.folder], check=True)
