@@ -32,3 +32,15 @@ def test_file_from_before_a_change_of_bucket_restores_everything(cluster, store,
 
     cluster.restore(*(["--region", "us", *new] if is_old_bucket_gone else ["--keys-of", f"us={new[-1]}"]))
     read_anew(cluster, "us", written)
+
+
+def test_directory_of_an_earlier_restore_is_refused(cluster, store):
+    server = cluster.set_up("us", *store.bucket("us"))
+    cluster.saved_keys.append((server.folder / "recovery").read_bytes())
+    cluster.await_backup()
+    cluster.nodes.pop("us-1").kill()
+    spare = cluster.restore()
+    spare.kill()
+
+    done = spare.run("setup", *cluster.place(), "--restore", "saved", codes=(9,))
+    assert "earlier restore" in done.stderr

@@ -49,6 +49,15 @@ pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Opti
         ));
     }
 
+    // The directory may be that of a rehearsal, whose state is older than the backup that is to be restored now.
+    if restores && !site.home.0.join(STARTING).exists() {
+        let problem = format!(
+            "{dir} has the cluster of an earlier restore: to restore again, stop its server and move the directory away; to \
+             start it as it is, leave out --restore"
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+
     site.check_repetition(&cluster)?;
     progress.notice(format!("{dir} is set up already; starting its server as it is"));
     Ok(Some(cluster))
