@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::check::{ScanFact, check_group};
+use multicast::levels::PLANNER_LEVEL;
 use net::{Connection, FrameSender, Incoming, codec};
 use tokio::runtime::Handle;
 
@@ -125,6 +126,10 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     // The error of a failed send. The scan's callback cannot return that type, so it is kept here.
     let mut over = None;
     let mut see = |seen: ScanFact| {
+        // The previous release cannot read this fact, and is served until the upgrade is finished.
+        if matches!(seen, ScanFact::Topology(_)) && header.level < PLANNER_LEVEL {
+            return Ok(());
+        }
         batch.add(&seen, facts);
         if batch.is_full()
             && let Err(failed) = responder.send(&ToAsker::ScanFact(batch.take()))

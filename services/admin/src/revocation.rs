@@ -1,12 +1,14 @@
-//! Tells whether a failover could undo a revocation.
+//! Keeps a failover from undoing a revocation.
 //!
 //! Revocations are part of the topology, which a quorum of `global` commits. That quorum may lie in one region, and a
 //! failover continues from a replica elsewhere. A revocation is therefore safe only once every region with a replica
-//! of `global` has it.
+//! of `global` has it. If it was lost all the same, the region's return takes it from the old replicas.
 
 use std::time::Duration;
 
+use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
 use fs_client::Client;
 use fs_client::connect::topology;
 use futures::StreamExt;
@@ -14,6 +16,8 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use multicast::safeguard::Safeguard;
 use tokio::time::{sleep, timeout};
+
+use crate::operator::Operator;
 
 /// How long a region may take to show the revocation.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -67,4 +71,22 @@ async fn await_node(client: &Client, cluster: &Cluster, node: &Node) -> bool {
             Some(_) => sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Adds the revocations of a returning region's `old` topology to the cluster's.
+pub(crate) async fn adopt(operator: &Operator<'_>, file: &Cluster, old: &Topology) -> Result {
+    let mut has_room = true;
+    topology::change(operator.client, file, |next, _| {
+        has_room = next.adopt_revocations(old);
+        Ok(())
+    })
+    .await?;
+
+    if !has_room {
+        operator.progress.warn(
+            "the cluster's list of revoked certificates is full, and lacks some that the region had revoked: check \
+             `globalfs token list`",
+        );
+    }
+    Ok(())
 }

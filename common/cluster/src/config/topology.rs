@@ -281,6 +281,29 @@ impl Topology {
         true
     }
 
+    /// Revokes the certificates and tokens that `other`, from a history that a failover has dropped, had revoked. Returns
+    /// false if there is no room for all certificates.
+    pub fn adopt_revocations(&mut self, other: &Topology) -> bool {
+        let mut serials = other.revoked.clone();
+        if let Some(roster) = &mut self.roster {
+            // The other side of a cut may have removed this side's nodes as lost, which revokes their keys.
+            for (id, machine) in &roster.machines {
+                if matches!(machine.kind, Kind::Server | Kind::IssuedNode) {
+                    serials.remove(id);
+                }
+            }
+            let other_tokens = other.roster.iter().flat_map(|roster| &roster.tokens);
+            for (id, other_token) in other_tokens {
+                if let Some(token) = roster.tokens.get_mut(id) {
+                    token.is_revoked |= other_token.is_revoked;
+                }
+            }
+        }
+
+        let serials = Vec::from_iter(serials.iter().filter_map(|serial| serial.parse::<Serial>().ok()));
+        self.revoke(&serials)
+    }
+
     /// Takes removed nodes and revoked keys off the roster.
     pub fn prune_roster(&mut self) {
         let Some(roster) = &mut self.roster else { return };
@@ -673,6 +696,37 @@ mod tests {
             volume: Volume::default(),
         };
         Cluster::parse(Path::new("/c/cluster.toml"), &template::render(&plan)).unwrap()
+    }
+
+    #[test]
+    fn revocations_of_a_dropped_history_spare_the_servers_that_have_continued() {
+        let machine = |name: &str, kind| crate::config::roster::Machine {
+            name: name.into(),
+            kind,
+            token: None,
+            region: None,
+            absence_max_s: None,
+        };
+        let server_key = net::PrivateKey::generate().unwrap().public().id().to_string();
+        let client_key = net::PrivateKey::generate().unwrap().public().id().to_string();
+        let machines = [
+            (server_key.clone(), machine("eu-1", Kind::Server)),
+            (client_key.clone(), machine("laptop", Kind::Client)),
+        ];
+        let mut present = Topology {
+            roster: Some(Roster {
+                machines: machines.into(),
+                ..Roster::default()
+            }),
+            ..Topology::default()
+        };
+        let dropped = Topology {
+            revoked: [server_key, client_key.clone()].into(),
+            ..Topology::default()
+        };
+
+        assert!(present.adopt_revocations(&dropped));
+        assert_eq!(present.revoked, [client_key].into());
     }
 
     fn first(file: &Cluster) -> Topology {

@@ -178,6 +178,7 @@ impl<H: SpillStore> CrossCheck<H> {
             | ScanFact::Past { .. }
             | ScanFact::Changed(_)
             | ScanFact::Piece { .. }
+            | ScanFact::Topology(_)
             | ScanFact::Policy { .. } => Ok(()),
             ScanFact::Inode {
                 ino,

@@ -30,7 +30,7 @@ use crate::rows::store::Store;
 use crate::wire::copies::Places;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{Attr, BlobId, BlobRef, Dirent, FileKind, InodeId};
-use crate::wire::values::Source;
+use crate::wire::values::{Source, Topology};
 
 /// Rows of one kind that are read together.
 const ROWS_AT_ONCE: usize = 2048;
@@ -183,6 +183,8 @@ pub enum ScanFact {
     /// The blob stands for a range of an imported object, and is not known to be copied into the cluster yet. So the
     /// bucket of its origin, the region in its id, does not need to have it.
     Unadopted(BlobId),
+    /// From a survey of changes in `global`: the cluster's topology.
+    Topology(Topology),
 }
 
 /// Scans one group's rows and passes each fact to `see`.

@@ -29,7 +29,8 @@ pub struct Survey {
     /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for
     /// every policy.
     pub blobs: bool,
-    /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces.
+    /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces. Also
+    /// [`ScanFact::Topology`], if the group has that.
     pub changed_since: Option<TimeNs>,
 }
 
@@ -54,6 +55,11 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
     }
     if asked.blobs {
         past_pieces(store, see)?;
+    }
+    if asked.changed_since.is_some()
+        && let Some(topology) = rows::read(store, &keys::topology())?
+    {
+        see(ScanFact::Topology(topology))?;
     }
     // The bound is a timestamp of the log. After a wrong clock, file times come from the primary's clock instead (a
     // *correction*, see `execute::file_time`). They cannot be compared with the bound then, so any inode may have

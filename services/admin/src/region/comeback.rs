@@ -33,9 +33,9 @@ use tokio::time::{Instant, sleep};
 
 use super::risk::{self, Standing};
 use super::saving::{Changed, SaveDirectory};
-use crate::follow;
 use crate::group::recover::log_end;
 use crate::operator::Operator;
+use crate::{follow, revocation};
 
 /// An old replica's entries that are not applied after this time never will be.
 const APPLY_TIME: Duration = Duration::from_secs(1);
@@ -100,7 +100,7 @@ pub async fn run(
         (standings, members) = replicas(operator, region).await?;
     }
 
-    let changed = changed(operator, client_options, lost, &standings).await?;
+    let OldState { changed, topology } = read_old_state(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = plan
         .save
@@ -175,6 +175,9 @@ pub async fn run(
         .count();
     let returns = plan.is_confirmed && failed == 0 && ((unsaved == 0 && unread.is_empty()) || plan.discards);
     let unfinished = if returns {
+        if let Some(old) = &topology {
+            revocation::adopt(operator, file, old).await?;
+        }
         rejoin(operator, file, region, standings.iter().zip(members)).await?
     } else {
         None
@@ -326,16 +329,24 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
     Ok((standings, all))
 }
 
-/// The inodes of the old replicas that have changed since the survivors' last entry, by path.
-async fn changed(
+/// What the old replicas have beyond the survivors' last entries.
+struct OldState {
+    /// The inodes that have changed since, by path.
+    changed: Vec<(Vec<u8>, Changed)>,
+    /// The topology, if the old replicas of `global` have further entries.
+    topology: Option<Topology>,
+}
+
+async fn read_old_state(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
     lost: &Lost,
     standings: &[Standing<'_>],
-) -> Result<Vec<(Vec<u8>, Changed)>> {
+) -> Result<OldState> {
     let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
+    let mut topology_row = None;
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
     // The old replicas go first, so that their names count. The other groups are read outside the region, only for the
@@ -374,6 +385,7 @@ async fn changed(
                         .entry(ino)
                         .and_modify(|file| file.pieces.push((offset, len, source)))
                 }
+                ScanFact::Topology(row) => topology_row = Some(row),
                 fact => names.add(group.id, fact)?,
             }
             Ok(())
@@ -417,7 +429,10 @@ async fn changed(
         .map(named)
         .collect();
     changed.sort_by(|one, other| one.0.cmp(&other.0));
-    Ok(changed)
+
+    let topology = topology_row.as_ref().map(Topology::parse).transpose();
+    let topology = topology.map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
+    Ok(OldState { changed, topology })
 }
 
 /// Whether the cluster got an inode's last update before the fork, whatever it has done with the inode since.

@@ -90,7 +90,7 @@ pub fn recovery_beside_living_voter() -> Checked {
     forks::expect_one_history(&us, &eu, &directories)
 }
 
-/// Revocations that only one region has are reported. Repeated after the failover, they hold.
+/// Revocations that only one region has are reported, and come back with that region.
 pub fn revocation_before_failover() -> Checked {
     let mut fleet = two_regions()?;
     let stolen = fleet.add_client(1)?;
@@ -115,16 +115,16 @@ pub fn revocation_before_failover() -> Checked {
     Fleet::boot(eu);
     sleep(SILENCE);
     fail_over(eu, "us")?;
-    for line in &revocations {
-        eu.must(line)?;
-    }
+    Fleet::boot(us);
+    sleep(SILENCE);
+    eu.insist("region return us --yes")?.expect(&[0])?;
 
     let listed = eu.must("token list --json")?.json();
     let is_token_revoked = items(&listed["tokens"]).any(|token| token["id"] == token_id && token["state"] == "revoked");
     let is_machine_listed = items(&listed["machines"]).any(|machine| machine["name"] == stolen.name);
     require(
         is_token_revoked && !is_machine_listed,
-        "a repeated revocation has no effect",
+        "a return leaves a revocation undone",
         listed,
     )
 }

@@ -277,7 +277,7 @@ fn voter_that_a_recovery_has_given_up_acknowledges_no_write() {
 }
 
 #[test]
-fn revocation_names_a_silent_region() {
+fn revocation_names_a_silent_region_and_comes_back_with_its_own() {
     expect_safeguard(
         "--scenario revocation-before-failover",
         "Revocations",
