@@ -356,9 +356,13 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
         Vec::from_iter((obligations.is_scanning || obligations.has_uncovered).then_some(Finding::Applying));
 
     // An imported blob's original is itself a pending copy, in a region that the policy need not name. If the named
-    // regions are too few for `sync` without it, such a debt counts too.
+    // regions are too few for `sync` without it, such a debt counts too. A suspended region's does not: it is not paid
+    // before the return, and that region's originals of written blobs are out of reach as well.
     let needs_originals = promise.policy.regions.len() <= promise.policy.sync.into() && promise.policy.sync > 0;
-    let counts = |debt: &&Debt| promise.policy.regions.contains(&debt.target) || (needs_originals && debt.is_backfill);
+    let counts = |debt: &&Debt| {
+        let may_be_original = debt.is_backfill && !facts.suspensions.affect(&[debt.target]);
+        promise.policy.regions.contains(&debt.target) || (needs_originals && may_be_original)
+    };
     for debt in obligations.debts.iter().filter(counts) {
         if debt.has_failed {
             findings.push(Finding::CopiesFail(debt.target));

@@ -113,6 +113,18 @@ fn synced_contents_may_not_wait_while_their_originals_are_in_doubt() {
 }
 
 #[test]
+fn original_of_an_import_is_not_awaited_from_a_suspended_region() {
+    let (mut promise, mut facts) = sound();
+    promise.survives.clear();
+    promise.policy.regions = vec![0];
+    owe(&mut facts).is_backfill = true;
+    assert!(judge(&promise, &facts).contains(&Finding::CopiesOwed(2)));
+
+    facts.suspensions.0.insert(2, None);
+    assert!(!judge(&promise, &facts).contains(&Finding::CopiesOwed(2)));
+}
+
+#[test]
 fn whatever_was_not_observed_is_unknown() {
     for findings in [
         after(|promise, _| promise.state = None),
