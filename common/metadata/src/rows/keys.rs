@@ -93,7 +93,11 @@ pub const FOREIGN_KIND_MIN: u8 = 0x40;
 /// gain nothing.
 #[must_use]
 pub fn is_missed_once(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(DIRENT | UNDECIDED | PAST | NAME | IMPORT_RECORD)))
+    key.starts_with(&UNADOPTED)
+        || matches!(
+            key.first(),
+            Some(&(DIRENT | BLOB | UNDECIDED | PAST | NAME | IMPORT_RECORD))
+        )
 }
 
 /// True for a row that updates look for with each inode, and that few inodes have.
