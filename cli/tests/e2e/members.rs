@@ -793,7 +793,14 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     // Killed while the region's mounts end. Given again, the command goes on.
     let mut removing = cluster.command(&["region", "remove", "sa"]).spawn().unwrap();
     let is_being_removed = || cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)");
-    eventually("the removal to begin", || is_being_removed().then_some(()));
+    eventually("the removal to begin", || {
+        // It is refused until the mount has released the file that was just replaced.
+        if let Some(status) = removing.try_wait().unwrap() {
+            assert_eq!(status.code(), Some(9));
+            removing = cluster.command(&["region", "remove", "sa"]).spawn().unwrap();
+        }
+        is_being_removed().then_some(())
+    });
     removing.kill().unwrap();
     assert_eq!(removing.wait().unwrap().code(), None, "it was to be waiting still");
     assert!(is_being_removed());
