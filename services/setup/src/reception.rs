@@ -83,6 +83,16 @@ impl Reception {
             return connection.close("no request");
         };
 
+        // A first server is ready once its roster is committed, and may learn of that roster a moment later.
+        let mut present = self.present.clone();
+        drop(
+            timeout(
+                SHORT_TIMEOUT,
+                present.wait_for(|cluster| cluster.token_roster().is_some()),
+            )
+            .await,
+        );
+
         let cluster = &self.present.borrow().clone();
         let reply = match peer.role {
             Role::Joiner => self.answer_applicant(cluster, &key.id().to_string(), &frame).await,
