@@ -81,7 +81,8 @@ pub(crate) enum Verdict {
 impl OrderState {
     pub(super) fn apply_prepare(&mut self, command: &Arc<Command>, timestamp: Timestamp) -> (Change, Option<Reply>) {
         self.raise_clock(timestamp);
-        let (id, binding) = (command.id, command.binding());
+        let id = command.id;
+        let binding = command.binding();
         match self.command_status(id, binding) {
             CommandStatus::New => {
                 self.carry_moment(command);
