@@ -345,8 +345,11 @@ run_ci() { # nothing, or --slice N
   local slice parts=(alerts examples lints tests) unlisted=()
   packages git
   can_list_files || unlisted=("$without_git")
-  # The long tests would take hours, so each commit gets another slice of them.
-  [ $# -gt 0 ] || set -- --slice "$((16#$({ git rev-parse HEAD 2>/dev/null || echo 0; } | cut -c1-4)))"
+  # The long tests would take hours, so each commit gets another slice of them, and other seeds of simulated clusters.
+  local commit
+  commit=$(git rev-parse HEAD 2>/dev/null || echo 0)
+  [ $# -gt 0 ] || set -- --slice "$((16#${commit:0:4}))"
+  export GLOBALFS_FIRST_SEED=${GLOBALFS_FIRST_SEED:-$((16#${commit:0:12}))}
   slice=$(slice_number "$@")
 
   forget_switches

@@ -32,7 +32,6 @@ use blob::FRAME_BYTES;
 pub use blob::{BlobId, BlobKind, BlobRef};
 pub use block::{BlockTable, Part};
 pub use bucket::amendment::Amendment;
-pub use bucket::claims::Series;
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
 pub use bucket::description::Description;

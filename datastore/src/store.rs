@@ -346,7 +346,17 @@ impl BlobStore {
                 .clone()
                 .unwrap_or(Error::NoBucket { region: shared.local })
         };
+        // Read before the bucket is chosen, which is then of this generation or a later one.
+        let generation = self.bucket_generation();
         let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
+        if blob.id.bucket_generation() > generation {
+            let reason = "the blob's writer knows of a change of bucket that this process has yet to hear of";
+            return Err(bucket_error(
+                &backend,
+                "put",
+                Failure::new(FailureKind::Transient, reason),
+            ));
+        }
         let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cache);
         put
     }

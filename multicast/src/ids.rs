@@ -74,8 +74,29 @@ impl fmt::Display for Level {
 pub struct Ballot {
     /// The round; higher wins.
     pub round: u64,
-    /// Breaks ties between voters that chose the same round. `None` only in the ballot before the first.
+    /// Breaks ties between voters that chose the same round. `None` only in a ballot that nobody leads: the one before
+    /// the first, and those of [`Ballot::before_force`].
     pub owner: Option<ReplicaId>,
+}
+
+impl Ballot {
+    /// Rounds that a forced ballot skips, to exceed anything that the lost voters may have promised.
+    pub(crate) const FORCED_ROUNDS: u64 = 1 << 40;
+
+    /// How many forces precede a ballot of this round. A *force* continues a group without its quorum.
+    #[must_use]
+    pub fn forces_before(round: u64) -> u64 {
+        round / Ballot::FORCED_ROUNDS
+    }
+
+    /// A ballot above all that precede the group's force of this number, and below all that follow it.
+    #[must_use]
+    pub fn before_force(number: u64) -> Ballot {
+        Ballot {
+            round: number.saturating_mul(Ballot::FORCED_ROUNDS),
+            owner: None,
+        }
+    }
 }
 
 /// A slot in one group's log, from 1, dense. Zero is "before the first entry".

@@ -123,3 +123,5 @@ pub const PLANNER_LEVEL: Level = Level(9);
 /// Directories have records of what was imported into them, a changed import gets bytes of its own, and groups know
 /// which imported objects are gone.
 pub const IMPORT_RECORDS_LEVEL: Level = Level(9);
+/// A blob's name and a copy's report have the generation of the buckets, and groups refuse those of a replaced bucket.
+pub const BUCKET_GENERATION_LEVEL: Level = Level(9);

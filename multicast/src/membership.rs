@@ -366,6 +366,16 @@ impl Membership {
         }
     }
 
+    /// This forced membership, as the group's force of at least this number.
+    #[must_use]
+    pub(crate) fn numbered_from(self, number: u64) -> Membership {
+        let version_min = number.saturating_mul(FORCED_VERSIONS).min(VERSION_MAX);
+        Membership {
+            version: self.version.max(version_min),
+            ..self
+        }
+    }
+
     /// True if this membership or an earlier one was forced: the group may have lost committed entries.
     #[must_use]
     pub fn follows_force(&self) -> bool {

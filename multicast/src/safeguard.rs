@@ -45,8 +45,14 @@ pub enum Safeguard {
     LoggedOrigins,
     /// A failover or a recovery is refused if a rival has claimed an epoch that gives up its side.
     Claims,
-    /// A voter that a recovery has given up refuses the group's updates.
-    RecoveryMarks,
+    /// A replica stops when a bucket shows that its group was forced to continue without it.
+    ForceMarks,
+    /// A replica keeps the entries that a force has dropped, until a return has saved or discarded them.
+    OldReplicas,
+    /// A survivor loads the backup before it is forced, if that is further ahead.
+    BackupAsReplica,
+    /// A group refuses blobs and copies that went to a bucket which has been replaced.
+    BucketGenerations,
     /// A revocation waits for every region.
     Revocations,
     /// Under `sync`, a blob that was diverted from a failing bucket needs as many copies as any other.

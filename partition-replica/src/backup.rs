@@ -14,7 +14,7 @@ use bytes::Bytes;
 use metadata::rows::keys::FOREIGN_KIND_MIN;
 use metadata::rows::store::{BatchStore, DigestCheck, Row, Store, WriteSet};
 use multicast::ids::{Ballot, GroupId, Level, LogIndex, ReplicaId};
-use multicast::{Core, Moment, OrderState};
+use multicast::{Core, Moment, OrderState, TransferHeader};
 
 use crate::error::{Error, Result};
 use crate::storage::state::{GroupState, ReadView, StagedState, StateDb};
@@ -133,16 +133,55 @@ impl Import {
 
     /// Verifies the rows, and makes them the state, durably. `founding_record` has the group's encoded first settings.
     pub(crate) fn finish(self, state: &GroupState, founding_record: &[u8]) -> Result<OrderState> {
-        if !self.digest.agrees() {
-            return Err(state.damaged("the checkpoint's rows contradict their digest"));
-        }
-        let order = OrderState::load(self.group, self.staged.state().order_rows()?);
+        let group = self.group;
+        let staged = self.into_verified(state)?;
+        let order = OrderState::load(group, staged.state().order_rows()?);
         let order = order.map_err(|error| state.damaged(error.to_string()))?;
-        self.staged.finish(&[], founding_record, order.applied())?;
-        state.replace_by(&self.staged)?;
+        staged.finish(&[], founding_record, order.applied())?;
+        state.replace_by(&staged)?;
         state.drop_replaced()?;
         Ok(order)
     }
+
+    /// The rows beside `state`, unless they contradict their digest.
+    pub(crate) fn into_verified(self, state: &GroupState) -> Result<StagedState> {
+        if !self.digest.agrees() {
+            return Err(state.damaged("the checkpoint's rows contradict their digest"));
+        }
+        Ok(self.staged)
+    }
+}
+
+/// How far a replica's log goes.
+#[derive(Clone, Copy, Debug)]
+pub struct LogEnd {
+    /// The number of its state's generation.
+    pub generation: u64,
+    /// The last entry that it knows to be committed.
+    pub committed: LogIndex,
+    /// The ballot of its last entry.
+    pub ballot: Ballot,
+    /// The index of that entry.
+    pub index: LogIndex,
+}
+
+/// What the buckets have beyond a [`LogEnd`].
+#[derive(Default)]
+pub struct BackupSearch {
+    /// `None` if the backup is not further ahead.
+    pub state: Option<BackupState>,
+    /// The regions whose buckets could not be listed.
+    pub unlisted: Vec<String>,
+}
+
+/// A group's backup, replayed to its end.
+pub struct BackupState {
+    /// All rows, with those of the ordering state.
+    pub rows: ScratchState,
+    /// The last entry.
+    pub end: TransferHeader,
+    /// The store and the directory that hold `rows`. Dropped last.
+    pub storage: Box<dyn Send>,
 }
 
 /// Supplies the first rows of the groups of a restored cluster.
@@ -205,6 +244,18 @@ impl ScratchState {
     /// Replaces the state by a complete checkpoint, and returns the checkpoint's ordering state.
     pub fn install(&self, import: Import) -> Result<OrderState> {
         import.finish(&self.state, &[])
+    }
+
+    /// Stores the changes of the ordering state since it was loaded, or last stored.
+    pub fn store_order(&self, order: &mut OrderState) -> Result<()> {
+        self.state
+            .write(WriteSet::default(), &order.drain_changes(), LogIndex::ZERO)
+    }
+
+    /// Passes all rows to `sink`, with the stored ordering state.
+    pub(crate) fn export_all(&self, sink: Sink<'_>) -> std::result::Result<(), String> {
+        let view = self.state.read_view().map_err(|error| error.to_string())?;
+        export(&view, |_| true, sink)
     }
 
     /// Makes a checkpoint from the namespace's rows, with the rows of `order` in place of the stored ordering state.

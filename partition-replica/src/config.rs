@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use multicast::Founded;
-use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
+use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 
 use crate::error::{Error, Result};
 
@@ -53,9 +53,8 @@ pub struct NodeConfig {
     /// The reason for refusing all updates, if a restore or a failover has continued the cluster without this node.
     /// [`Node::set_superseded`](crate::Node::set_superseded) changes it later.
     pub superseded: Option<String>,
-    /// The groups that a failover has taken from this node's region, so that their old primaries acknowledge nothing.
-    /// Each has an index from before the failover's first entry; see [`crate::Node::set_fenced_groups`].
-    pub fenced_groups: BTreeMap<GroupId, LogIndex>,
+    /// The number of each group's latest force, as far as the buckets show: see [`crate::Node::hear_forces`].
+    pub forces: BTreeMap<GroupId, u64>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
     /// support it.
     pub founding_level: Level,

@@ -31,12 +31,6 @@ impl Nodes {
         *self.lost_regions.write() = regions;
     }
 
-    /// Whether a node's region was given up.
-    pub fn is_lost(&self, node: ReplicaId) -> bool {
-        self.get(node)
-            .is_some_and(|node| self.lost_regions.read().contains(&node.region))
-    }
-
     /// The region of each known node. Regions that a failover has given up are left out: no command may wait for them.
     pub fn regions(&self) -> multicast::Regions {
         let lost = self.lost_regions.read();

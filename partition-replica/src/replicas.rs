@@ -186,6 +186,9 @@ impl NodeContext {
         for (group, members) in self.router.members().all() {
             core.learn_members(self.clock.now(), group, members);
         }
+        if let Some(number) = self.config.forces.get(&info.id) {
+            core.hear_force(self.clock.now(), *number);
+        }
         let parts = DriverParts {
             group: info.id,
             me: (config.number, incarnation),

@@ -368,6 +368,12 @@ pub struct GroupStatus {
     /// The owner of the last entry's ballot.
     #[serde(default)]
     pub last_ballot_owner: Option<u32>,
+    /// The number of its state's generation: how often the group had been forced. Earlier releases do not report it.
+    #[serde(default)]
+    pub generation: Option<u64>,
+    /// It has entries that a force has dropped, and takes no state transfer until `region return` gives them up.
+    #[serde(default)]
+    pub keeps_old_state: bool,
     /// This process has written the last entry as primary, so it knows which entries it has acknowledged.
     #[serde(default)]
     pub has_written_last: bool,

@@ -136,7 +136,7 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         },
         seed: None,
         superseded: None,
-        fenced_groups: Default::default(),
+        forces: Default::default(),
         audit: None,
         founding_level: Level::NEWEST,
         identity: identity(&plan.dir).map_err(failed)?,

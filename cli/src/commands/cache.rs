@@ -200,11 +200,12 @@ async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &CacheEn
 
 async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Result<Exit> {
     cache::remove(client, file, name).await?;
+    let uninformed = admin::revocation::await_regions(client, file).await?;
     match json {
-        true => say!("{}", json!({ "schema": 1, "cache": name })),
+        true => say!("{}", json!({ "schema": 1, "cache": name, "uninformed": uninformed })),
         false => say!("mounts stop using {name} within seconds; then stop its process"),
     }
-    Ok(Exit::Done)
+    Ok(super::identity::report_uninformed(&uninformed))
 }
 
 async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> Result<Exit> {

@@ -133,7 +133,10 @@ fn copy(
     // `run_on` connects, and prints either the JSON or the text that the closure returns.
     run_on(&options.common, &to, async |client, cluster, _| {
         refuse_tenant(cluster)?;
-        let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;
+        let progress = options.consent.progress(!options.common.json);
+        let report = clone::run(client, cluster, &plan, &progress).await?;
+        let mut document = json!(report);
+        document["ended_promises"] = json!(progress.ended_promises());
         let Report {
             files,
             directories,
@@ -143,7 +146,7 @@ fn copy(
         let files = counted(files, "file");
         let directories = counted(directories, "directory");
         Ok((
-            json!(report),
+            document,
             format!("{verb} {files} in {directories}, {}\n", HumanBytes(bytes)),
         ))
     })

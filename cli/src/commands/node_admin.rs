@@ -218,7 +218,10 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
     let node = operator.cluster.node(&args.node)?;
     let moved = nodes::drain(operator, node, &args.to, args.shrink).await?;
     match args.output.json {
-        true => say!("{}", json!({ "schema": 1, "node": node.name, "moved": moved })),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "node": node.name, "moved": moved, "ended_promises": operator.progress.ended_promises() })
+        ),
         false => say!("{} is no longer a member of any group", node.name),
     }
     Ok(Exit::Done)
@@ -227,15 +230,16 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
 async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Exit> {
     let node = operator.cluster.node(&args.node)?;
     nodes::remove(operator, file, node, args.lost).await?;
+    let uninformed = admin::revocation::await_regions(operator.client, file).await?;
     match args.output.json {
         true => say!(
             "{}",
-            json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })
+            json!({ "schema": 1, "node": node.name, "config": operator.cluster.file, "uninformed": uninformed })
         ),
         false => say!(
             "{} was removed from the cluster: stop its process if it still runs",
             node.name
         ),
     }
-    Ok(Exit::Done)
+    Ok(super::identity::report_uninformed(&uninformed))
 }

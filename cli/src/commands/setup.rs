@@ -13,7 +13,7 @@ use setup::recovery::Recovery;
 
 use super::site::SiteArgs;
 use crate::exit::Exit;
-use crate::progress::on_terminal;
+use crate::progress::Consent;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -42,6 +42,8 @@ pub struct SetupArgs {
     /// Restore even if updates, keys, blobs or whole buckets are missing
     #[arg(long, requires = "restore")]
     accept_loss: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Parses a value of `--keys-of`.
@@ -60,7 +62,7 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
     // Handles an `--address` that differs from the saved one. A restore may not move an existing server.
     setup::new_address::learn(&site, args.restore.is_none())?;
 
-    let progress = on_terminal(!args.site.output.json);
+    let progress = args.consent.progress(!args.site.output.json);
     // `repeated` returns the cluster if this machine is set up already, and `found` founds a new one.
     let cluster = match (
         found::repeated(&site, args.restore.is_some(), &progress)?,

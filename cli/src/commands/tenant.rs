@@ -248,9 +248,11 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
             false => say!("{verb} tenant {name}"),
         }
 
-        // A missing confirmation is an error only if clients were to lose their access. Otherwise it is a warning.
+        // A missing confirmation is an error only if clients or tokens were to lose their access. Otherwise it is a
+        // warning.
+        let takes_rights = ends_clients || matches!(action, Action::Revoke { .. } | Action::Delete { .. });
         match confirmed(&unconfirmed) {
-            Err(failure) if !ends_clients => tell!("globalfs: {}", failure.message()),
+            Err(failure) if !takes_rights => tell!("globalfs: {}", failure.message()),
             result => result?,
         }
         Ok(())

@@ -3,6 +3,9 @@
 //! A writer names its blobs without asking anybody: a name consists of its region, its *session* (a client's unique
 //! identity) and a counter. The name also carries the file's *label*, the number of the subvolume (a directory tree
 //! with its own quota) that the file belongs to.
+//!
+//! The counter's top bits are the *bucket generation*: how many changes of bucket the writer knew of when it chose the
+//! name. A group can thus tell that a blob may have gone to a bucket which has been replaced.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,6 +16,8 @@ use crate::Label;
 
 /// The low bits of [`BlobId::sequence`] that hold the writer's counter.
 const COUNTER_BITS: u32 = 40;
+/// The low bits of the counter, which count the blobs within one bucket generation.
+const SERIAL_BITS: u32 = 33;
 
 /// The name of an immutable blob, unique for ever: a writer session never uses a sequence number twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -28,6 +33,8 @@ pub struct BlobId {
 impl BlobId {
     /// The folder of all blobs in a bucket.
     pub const FOLDER: &'static str = "blobs";
+    /// The highest bucket generation that a name can hold.
+    pub const BUCKET_GENERATION_MAX: u8 = (1 << (COUNTER_BITS - SERIAL_BITS)) - 1;
 
     /// A blob's name from its parts.
     #[must_use]
@@ -56,6 +63,18 @@ impl BlobId {
     #[must_use]
     pub fn counter(self) -> u64 {
         self.sequence & ((1 << COUNTER_BITS) - 1)
+    }
+
+    /// The lowest counter of a writer that knows of this bucket generation.
+    #[must_use]
+    pub fn first_counter_in(bucket_generation: u8) -> u64 {
+        u64::from(bucket_generation.min(BlobId::BUCKET_GENERATION_MAX)) << SERIAL_BITS
+    }
+
+    /// The bucket generation that the writer knew of before it uploaded the blob.
+    #[must_use]
+    pub fn bucket_generation(self) -> u8 {
+        (self.counter() >> SERIAL_BITS) as u8
     }
 
     /// One of 256 sub-folders, chosen by a checksum, so that one writer's blobs spread over a bucket's partitions.

@@ -3,8 +3,9 @@
 //! Services print nothing. They send events to a callback, and the caller decides how to show them. A *count* is the
 //! state of a progress bar: how many units of the work are done.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::error::{ErrorKind, Failure, Result};
 
@@ -33,6 +34,31 @@ pub enum Event<'a> {
     Output(&'a str),
 }
 
+/// Something that a procedure is about to destroy.
+#[derive(Clone, Debug)]
+pub struct Loss {
+    /// A sentence for the user.
+    pub text: String,
+    /// If it is a promise: its tree or group, as `doctor` names it.
+    pub promise: Option<String>,
+}
+
+impl Loss {
+    /// The end or the weakening of the promise for `subject`.
+    pub fn of_promise(subject: String, text: String) -> Loss {
+        Loss {
+            text,
+            promise: Some(subject),
+        }
+    }
+}
+
+impl From<String> for Loss {
+    fn from(text: String) -> Loss {
+        Loss { text, promise: None }
+    }
+}
+
 type Callback = dyn Fn(Event<'_>) + Send + Sync;
 /// Asks the user whether to go on, and returns true if so.
 type Question = dyn Fn() -> bool + Send + Sync;
@@ -42,6 +68,7 @@ type Question = dyn Fn() -> bool + Send + Sync;
 pub struct Progress {
     callback: Option<Arc<Callback>>,
     question: Option<Arc<Question>>,
+    ended_promises: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Progress {
@@ -49,7 +76,7 @@ impl Progress {
     pub fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Progress {
         Progress {
             callback: Some(Arc::new(callback)),
-            question: None,
+            ..Progress::default()
         }
     }
 
@@ -64,9 +91,9 @@ impl Progress {
 
     /// To be called before a procedure destroys something that the user may not expect to lose. Warns of each loss, and
     /// then asks the question of `asking`, if there is one. Fails if the user declines.
-    pub async fn confirm(&self, losses: impl IntoIterator<Item = String>) -> Result {
-        let losses = Vec::from_iter(losses);
-        losses.iter().for_each(|loss| self.warn(loss));
+    pub async fn confirm(&self, losses: impl IntoIterator<Item = impl Into<Loss>>) -> Result {
+        let losses: Vec<Loss> = losses.into_iter().map(Into::into).collect();
+        losses.iter().for_each(|loss| self.announce(loss));
         let Some(question) = self.question.clone().filter(|_| !losses.is_empty()) else {
             return Ok(());
         };
@@ -76,6 +103,21 @@ impl Progress {
             true => Ok(()),
             false => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),
         }
+    }
+
+    /// Warns of a loss without asking, and remembers its promise for the command's report.
+    pub fn announce(&self, loss: &Loss) {
+        self.warn(&loss.text);
+        let mut ended = self.ended_promises.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.extend(loss.promise.clone());
+    }
+
+    /// The subjects of the promises whose loss was announced.
+    pub fn ended_promises(&self) -> BTreeSet<String> {
+        self.ended_promises
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Begins a count, which ends when the counter is dropped.

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -32,6 +33,10 @@ pub(crate) struct Backends {
     present: RwLock<BTreeMap<Region, Arc<Backend>>>,
     /// See [`BlobStore::replace`].
     generations: Mutex<BTreeMap<Region, usize>>,
+    /// The bucket that each region had before its last replacement.
+    former: Mutex<BTreeMap<Region, Arc<Backend>>>,
+    /// See [`BlobStore::bucket_generation`].
+    bucket_generation: AtomicU8,
 }
 
 impl BlobStore {
@@ -51,14 +56,35 @@ impl BlobStore {
             return;
         }
         generations.insert(region, generation);
-        match open().map(|bucket| Arc::new(Backend::new(region, bucket, *local, link, limits))) {
+        let former = match open().map(|bucket| Arc::new(Backend::new(region, bucket, *local, link, limits))) {
             Some(backend) => backends.present.write().insert(region, backend),
             None => backends.present.write().remove(&region),
         };
+        if let Some(former) = former {
+            backends.former.lock().insert(region, former);
+        }
+    }
+
+    /// The [bucket generation](crate::BlobId::bucket_generation) of the store's buckets. Read it before an upload: it
+    /// only rises, so the upload then goes to a bucket of at least that generation.
+    #[must_use]
+    pub fn bucket_generation(&self) -> u8 {
+        self.shared.backends.bucket_generation.load(Ordering::Acquire)
+    }
+
+    /// Raises the bucket generation. Call it only once the store has the buckets of that generation.
+    pub fn raise_bucket_generation(&self, generation: u8) {
+        let backends = &self.shared.backends;
+        backends.bucket_generation.fetch_max(generation, Ordering::Release);
     }
 }
 
 impl Backends {
+    /// The bucket that the region had before its last replacement, if this store has used it.
+    pub(crate) fn former(&self, region: Region) -> Option<Arc<Backend>> {
+        self.former.lock().get(&region).cloned()
+    }
+
     pub(crate) fn get(&self, region: Region) -> Option<Arc<Backend>> {
         self.present.read().get(&region).cloned()
     }

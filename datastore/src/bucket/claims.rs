@@ -19,27 +19,12 @@ use super::stamp::{STAMP, Stamp};
 use crate::write::fence;
 use crate::{Owner, Result};
 
-/// A sequence of numbers that commands claim.
-#[derive(Clone, Copy, Debug)]
-pub enum Series {
-    /// The numbers of restores, which also name the backups of the restored clusters.
-    Restores,
-    /// The epochs of failovers and recoveries.
-    Epochs,
-}
-
-impl Series {
-    fn folder(self) -> &'static str {
-        match self {
-            Series::Restores => "globalfs-restores",
-            Series::Epochs => "globalfs-epochs",
-        }
-    }
-}
+/// The claims of failovers, recoveries, restores and changes of bucket, which all count in one series.
+const FOLDER: &str = "globalfs-epochs";
 
 impl Bucket {
-    async fn claimed_numbers(&self, series: Series) -> Result<Vec<u64>> {
-        let claims = self.list_named(series.folder()).await?;
+    async fn claimed_numbers(&self) -> Result<Vec<u64>> {
+        let claims = self.list_named(FOLDER).await?;
         Ok(claims
             .iter()
             .filter_map(|(name, _)| name.rsplit('/').next()?.parse().ok())
@@ -47,16 +32,16 @@ impl Bucket {
     }
 
     /// The highest number that was claimed; zero if none was.
-    pub async fn last_claim(&self, series: Series) -> Result<u64> {
-        Ok(self.claimed_numbers(series).await?.into_iter().max().unwrap_or(0))
+    pub async fn last_claim(&self) -> Result<u64> {
+        Ok(self.claimed_numbers().await?.into_iter().max().unwrap_or(0))
     }
 
     /// The claimants of the numbers above `number`.
-    pub async fn claims_after(&self, series: Series, number: u64) -> Result<BTreeMap<u64, Bytes>> {
+    pub async fn claims_after(&self, number: u64) -> Result<BTreeMap<u64, Bytes>> {
         let mut claims = BTreeMap::new();
-        for claimed in self.claimed_numbers(series).await? {
+        for claimed in self.claimed_numbers().await? {
             if claimed > number {
-                let claimant = self.get_named(&format!("{}/{claimed}", series.folder())).await?;
+                let claimant = self.get_named(&format!("{FOLDER}/{claimed}")).await?;
                 claims.insert(claimed, claimant.unwrap_or_default());
             }
         }
@@ -64,8 +49,8 @@ impl Bucket {
     }
 
     /// Claims `number` for `claimant`. Returns false if another claimant has that number.
-    pub async fn claim(&self, series: Series, number: u64, claimant: &str) -> Result<bool> {
-        let name = format!("{}/{number}", series.folder());
+    pub async fn claim(&self, number: u64, claimant: &str) -> Result<bool> {
+        let name = format!("{FOLDER}/{number}");
         let content = Bytes::from(claimant.to_owned());
         let create = async || match self.put_new(&Path::from(name.as_str()), content.clone()).await {
             // The object may be from an own attempt whose reply was lost. Its content, read below, decides.
@@ -78,7 +63,7 @@ impl Bucket {
     }
 
     /// Gives the bucket to `successor`, the cluster of restore `number`, and writes `epoch`, which keeps the previous
-    /// cluster from deleting. Returns false, and leaves the stamp, if a later restore has claimed the bucket.
+    /// cluster from deleting. Returns false, and leaves the stamp, if a later command has claimed the bucket.
     pub async fn hand_over(&self, successor: &Owner, epoch: u64, number: u64) -> Result<bool> {
         let path = Path::from(STAMP);
         let seen = self
@@ -92,7 +77,7 @@ impl Bucket {
                 .map(Bytes::from)
                 .map_err(|error| Failure::corrupt(error.to_string()))
         };
-        if self.last_claim(Series::Restores).await? > number {
+        if self.last_claim().await? > number {
             return Ok(false);
         }
 
@@ -115,7 +100,7 @@ impl Bucket {
         if self.check_step("write to it", write_if_unchanged).await? {
             return Ok(true);
         }
-        if self.last_claim(Series::Restores).await? > number {
+        if self.last_claim().await? > number {
             return Ok(false);
         }
 
@@ -136,13 +121,13 @@ mod tests {
     async fn only_the_first_claimant_gets_a_number() -> Result<()> {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let bucket = Bucket::configure(&BucketConfig::new(format!("file://{}", folder.path().display())))?;
-        assert_eq!(bucket.last_claim(Series::Restores).await?, 0);
+        assert_eq!(bucket.last_claim().await?, 0);
 
-        assert!(bucket.claim(Series::Restores, 9, "first").await?);
-        assert!(bucket.claim(Series::Restores, 9, "first").await?);
-        assert!(!bucket.claim(Series::Restores, 9, "second").await?);
-        assert!(bucket.claim(Series::Restores, 10, "second").await?);
-        assert_eq!(bucket.last_claim(Series::Restores).await?, 10);
+        assert!(bucket.claim(9, "first").await?);
+        assert!(bucket.claim(9, "first").await?);
+        assert!(!bucket.claim(9, "second").await?);
+        assert!(bucket.claim(10, "second").await?);
+        assert_eq!(bucket.last_claim().await?, 10);
         Ok(())
     }
 
@@ -159,8 +144,8 @@ mod tests {
             perhaps_shared_with: Vec::new(),
         };
         assert!(open()?.hand_over(&owner("lost"), 1, 0).await?);
-        assert!(open()?.claim(Series::Restores, 1, "slow").await?);
-        assert!(open()?.claim(Series::Restores, 2, "later").await?);
+        assert!(open()?.claim(1, "slow").await?);
+        assert!(open()?.claim(2, "later").await?);
 
         assert!(open()?.hand_over(&owner("later"), 2, 2).await?);
         assert!(!open()?.hand_over(&owner("slow"), 2, 1).await?);

@@ -15,7 +15,6 @@ use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use tokio::time::timeout;
 
-use super::claims::Series;
 use super::failure::{Failure, FailureKind};
 use super::stamp::Stamp;
 use super::{Bucket, CHECK_STEP_TIMEOUT};
@@ -155,8 +154,8 @@ impl Bucket {
         self.check_step("write to it", measure).await
     }
 
-    /// The highest epoch that a failover or a recovery has written or claimed. Fails if the bucket's stamp names another region than that of
-    /// `successor`, in whichever cluster.
+    /// The highest epoch that a command has written or claimed. Fails if the bucket's stamp names another region than
+    /// that of `successor`, in whichever cluster.
     pub async fn epoch_for(&self, successor: &Owner) -> Result<u64> {
         if let Some(reason) = self
             .stamp()
@@ -168,7 +167,7 @@ impl Bucket {
         let written = self
             .check_step("read from it", async || fence::read_epoch(self).await)
             .await?;
-        Ok(written.max(self.last_claim(Series::Epochs).await?))
+        Ok(written.max(self.last_claim().await?))
     }
 
     /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not

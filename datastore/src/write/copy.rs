@@ -67,6 +67,29 @@ impl BlobStore {
         }))
     }
 
+    /// Copies a blob that this store has uploaded to its origin's former bucket into the present one, where reads look
+    /// for it. Does nothing if the region has had no other bucket.
+    pub async fn carry_over(&self, blob: &BlobRef) -> Result<()> {
+        let shared = &self.shared;
+        let origin = Region(blob.id.origin);
+        let Some(former) = shared.backends.former(origin) else {
+            return Ok(());
+        };
+        let path = Path::from(blob.id.object_path());
+        let read = former
+            .bucket
+            .read(&path, u64::from(blob.len_bytes), shared.limits.stall_timeout);
+        let data = shared.ask_once(&former, "read", blob.len_bytes as usize, read).await?;
+        if !blob.matches(&data) {
+            return Err(bucket_error(
+                &former,
+                "read",
+                Failure::corrupt(format!("{blob} is damaged")),
+            ));
+        }
+        self.put_copy(blob, Some(data), origin).await
+    }
+
     /// Puts a new blob into the buckets of all these regions. After a failure, some of them may have it.
     pub fn put_everywhere<'a>(
         &'a self,

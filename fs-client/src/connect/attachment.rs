@@ -127,6 +127,9 @@ impl Attachment {
         }
         if cluster.tenant.is_none() {
             super::learn_regions(cluster, &self.store);
+        } else {
+            // The cache node that stores a tenant's blob refuses one of a later generation than its own.
+            self.store.raise_bucket_generation(cluster.bucket_generation());
         }
         self.ring.follow(cluster, &self.region);
         learn_rules(&self.client, cluster, &self.region);
@@ -209,6 +212,7 @@ async fn enforce_access(client: &Client, region: &str, mut changes: watch::Recei
 fn relayed_store(cluster: &Cluster, options: &ClientOptions, ring: Arc<Ring>) -> Result<(BlobStore, Vec<String>)> {
     let (cache, limits) = super::cache_and_limits(options)?;
     let store = BlobStore::relayed(Region(cluster.region_number(&options.region)), ring, cache, limits)?;
+    store.raise_bucket_generation(cluster.bucket_generation());
     let lacks_caches = cluster.caches.iter().all(|cache| cache.region != options.region);
     Ok((store, Vec::from_iter(lacks_caches.then(|| NO_CACHE_NODE.to_owned()))))
 }

@@ -412,6 +412,7 @@ fn store_with(
     }
     learn_locality(cluster, &store);
     learn_sources(cluster, &store);
+    store.raise_bucket_generation(cluster.bucket_generation());
     Ok((store, warnings))
 }
 
@@ -501,6 +502,7 @@ pub fn learn_replaced_buckets(cluster: &Cluster, store: &BlobStore) {
             configure(cluster, region).ok()?.ok()
         });
     }
+    store.raise_bucket_generation(cluster.bucket_generation());
 }
 
 /// Adds the buckets of regions that the store does not know yet, and follows replaced ones.

@@ -46,7 +46,8 @@ impl Blobs {
         Encoding { label, key }: &Encoding,
         content: Bytes,
     ) -> (BlobId, Bytes) {
-        let sequence = BlobId::sequence_of(*label, self.sequence.issue());
+        let first_counter = BlobId::first_counter_in(self.store.bucket_generation());
+        let sequence = BlobId::sequence_of(*label, self.sequence.issue_from(first_counter));
         let id = BlobId::new(self.store.local().0, writer.0, sequence);
         let Some(key) = key.clone() else { return (id, content) };
         (

@@ -238,12 +238,15 @@ impl Counter {
     }
 
     pub fn issue(&self) -> u64 {
+        self.issue_from(0)
+    }
+
+    /// As [`Counter::issue`], but skips the numbers below `first`.
+    pub fn issue_from(&self, first: u64) -> u64 {
         let mut latest = self.latest.lock();
-        *latest = (
-            latest.0 + 1,
-            self.handover.record(Record::Issued(self.series, latest.0 + 1)),
-        );
-        latest.0
+        let number = first.max(latest.0 + 1);
+        *latest = (number, self.handover.record(Record::Issued(self.series, number)));
+        number
     }
 }
 

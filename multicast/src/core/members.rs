@@ -55,6 +55,15 @@ impl Core {
         self.follow_role();
     }
 
+    /// Takes the news, from outside the group, that it was forced for the `number`th time. A replica whose log lacks
+    /// that force promises a ballot of it. It therefore stops leading, and accepts no entry of the old history, also
+    /// after a restart.
+    pub fn hear_force(&mut self, now: Time, number: u64) {
+        self.see_time(now);
+        self.log.hear_force(self.now, number);
+        self.follow_role();
+    }
+
     /// True if this replica is a member, as far as it knows.
     #[must_use]
     pub fn is_member(&self) -> bool {
@@ -111,9 +120,8 @@ impl Core {
     ///
     /// **Unsafe.** Acknowledged entries that did not reach this replica are lost, even if other groups have learned of
     /// them: a command of several groups may be executed in one group and never in another. The replica with the most
-    /// advanced log loses least. Old voters that are not in `keep` must never run again. If they do, any replica that
-    /// knows the new membership stops them, but until they reach such a replica they may form a quorum among
-    /// themselves.
+    /// advanced log loses least. Old voters that are not in `keep` may form a quorum among themselves, until they reach
+    /// a replica that knows the new membership, or [hear of the force](Core::hear_force) otherwise.
     ///
     /// # Errors
     /// If `replica` and `incarnation`, which the operator names, are not this one's, if a primary is heard of, or if

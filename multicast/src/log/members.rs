@@ -25,9 +25,6 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 /// Heartbeats to wait before a failed state transfer is repeated.
 const TRANSFER_PAUSE: u64 = 5;
 
-/// Rounds that a forced ballot skips, to exceed anything that the lost voters may have promised.
-const FORCED_ROUNDS: u64 = 1 << 40;
-
 /// The progress of a state transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
@@ -72,8 +69,13 @@ impl Replicator {
     /// that were given up may still be a quorum among themselves, and with a higher ballot they would undo all that the
     /// survivor has done since.
     pub(super) fn is_older_than_forced(&self, ballot: Ballot) -> bool {
-        // Each force adds `FORCED_ROUNDS` to the round, so the quotient counts the forces.
-        self.entries.last().ballot.round / FORCED_ROUNDS < ballot.round / FORCED_ROUNDS
+        Ballot::forces_before(self.entries.last().ballot.round) < Ballot::forces_before(ballot.round)
+    }
+
+    /// Handles the news of a force like a peer's report of the forced ballot. See [`crate::Core::hear_force`].
+    pub(crate) fn hear_force(&mut self, now: Time, number: u64) {
+        self.now = now;
+        self.see_round(Ballot::before_force(number));
     }
 
     pub(crate) fn is_expelled(&self) -> bool {
@@ -301,8 +303,11 @@ impl Replicator {
             .filter(|member| member.incarnation == self.incarnation);
         let own = *own.ok_or(ForceRefused::NotAMember)?;
 
-        let forced = membership.forced(own, keep);
-        let round = self.promised.round.max(self.round_seen).saturating_add(FORCED_ROUNDS);
+        let highest_round = self.promised.round.max(self.round_seen);
+        let round = highest_round.saturating_add(Ballot::FORCED_ROUNDS);
+        // This replica may have heard of forces that its log lacks, whose generations must not share a number with
+        // the new one.
+        let forced = membership.forced(own, keep).numbered_from(Ballot::forces_before(round));
         if round > ROUND_MAX || forced.version <= membership.version {
             return Err(ForceRefused::Exhausted);
         }

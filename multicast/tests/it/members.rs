@@ -1018,6 +1018,28 @@ fn expelled_voter_tells_those_that_cannot_reach_the_survivor() {
     assert!(sim.core(unaware).is_expelled(), "{}", sim.describe());
 }
 
+#[test]
+fn voter_that_hears_of_a_force_leads_again_only_by_a_later_one() {
+    let mut sim = cluster(&[1], 1, |_| {});
+    let voter = replica(&sim, 0);
+    assert!(executes(&mut sim, A, &write(1, &[A]), 100));
+
+    sim.force(voter, |core, time| core.hear_force(time, 2));
+    sim.run_for_ms(2_000);
+    assert_eq!(sim.primary(A), None);
+    sim.crash(voter);
+    sim.restart(voter);
+    sim.run_for_ms(2_000);
+    assert_eq!(sim.primary(A), None, "the promise is durable");
+
+    sim.is_forced = true;
+    let named = (voter.1, incarnation(&sim, voter));
+    force(&mut sim, voter, named, &[]).unwrap();
+    sim.run_for_ms(2_000);
+    assert_eq!(sim.primary(A), Some(voter));
+    assert_eq!(sim.core(voter).order().generation().number, 3);
+}
+
 fn force(
     sim: &mut Sim,
     address: Address,

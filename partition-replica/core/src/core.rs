@@ -17,6 +17,7 @@ mod batches;
 mod beats;
 mod halt;
 mod levels;
+mod old_state;
 mod quarantine;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -147,6 +148,7 @@ pub struct ReplicaCore<T: Ticket> {
     digests: Digests,
     /// The reason for the replica's quarantine, if any.
     quarantine: Option<String>,
+    old_state: old_state::OldState,
     /// When a quarantined or halted replica next requests a copy.
     ask_copy_at: Time,
     /// The entry that the namespace is executing, or has failed on.
@@ -198,6 +200,7 @@ impl<T: Ticket> ReplicaCore<T> {
             last_housekeeping: None,
             digests: Digests::default(),
             quarantine: None,
+            old_state: old_state::OldState::Absent,
             ask_copy_at: Time::default(),
             executing: None,
             backlog_bytes: 0,
@@ -282,6 +285,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.install_transfer(now, order)?;
         // The state matches the group's again.
         self.quarantine = None;
+        self.old_state = old_state::OldState::Absent;
         self.digests.clear_own();
         header.is_quarantined = false;
         let order = self.ordering.order();
@@ -302,6 +306,11 @@ impl<T: Ticket> ReplicaCore<T> {
     /// If nothing was logged.
     pub fn change_membership(&mut self, now: Time, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
         self.ordering.change_membership(now, change)
+    }
+
+    /// A bucket shows that the group was forced: see [`Core::hear_force`].
+    pub fn hear_force(&mut self, now: Time, number: u64) {
+        self.ordering.hear_force(now, number);
     }
 
     /// An operator gives up the group's lost voters: see [`Core::force_membership`].

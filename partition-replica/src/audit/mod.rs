@@ -1,6 +1,7 @@
 //! The audit trail: a file with one JSON object per line. Every replica writes the updates that it executes, so a
 //! client cannot hide one by disconnecting.
 
+pub(crate) mod dropped;
 mod updates;
 
 use std::fs::{self, File};

@@ -127,7 +127,7 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
 }
 
 /// The operation's name in the trail, and its details. `None` for updates that change no file, name, right or setting.
-fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
+pub(super) fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
     let attributes = |set: &SetAttr| {
         let mode = set.mode.map(|mode| format!("{mode:o}"));
         json!({ "mode": mode, "uid": set.uid, "gid": set.gid, "size": set.size })
@@ -166,7 +166,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             ..
         } => ("policy", json!({ "source": change.source, "state": change.state })),
         FsOp::Policy {
-            change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_),
+            change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_) | PolicyChange::NewBucket { .. },
             ..
         } => return None,
         FsOp::SetData { regions, .. }

@@ -5,6 +5,7 @@
 //! the primary's core requests another. The connection's windows bound the data in flight. Each side runs on its own
 //! thread, so neither a replica's thread nor the network thread waits for the disk.
 
+mod from_backup;
 mod receive;
 mod send;
 
@@ -22,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::status::CopyStatus;
 
+pub(crate) use from_backup::CatchUps;
 pub use receive::{ReceivedCopy, accept};
 pub use send::{OutgoingCopy, send};
 
@@ -40,6 +42,17 @@ const CHUNK_BYTES: usize = 512 << 10;
 const INSPECTIONS_MAX: usize = 4;
 /// The longest frame: a full chunk plus the longest row.
 const FRAME_BYTES_MAX: usize = 4 << 20;
+
+/// Why a replica takes no copy. Nothing was changed.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum CopyRefused {
+    /// The copy does not fit its log.
+    #[error(transparent)]
+    Unfit(#[from] multicast::InstallRefused),
+    /// See [`replica::ReplicaCore::keeps_old_state`].
+    #[error("the replica has updates that its group has lost: save them with `globalfs region return`")]
+    KeepsOldState,
+}
 
 /// A frame from sender to receiver.
 #[derive(Debug, Serialize, Deserialize)]

@@ -14,10 +14,11 @@ use multicast::{OrderState, TransferHeader};
 use net::{Connection, FrameReceiver, Incoming, codec};
 use tokio::sync::oneshot;
 
-use super::{CHUNK_TIMEOUT, CopyGuard, FRAME_BYTES_MAX, ToReceiver, ToSender, VERSION, within};
+use super::{CHUNK_TIMEOUT, CopyGuard, CopyRefused, FRAME_BYTES_MAX, ToReceiver, ToSender, VERSION, within};
 use crate::group::mailbox::{Input, Mailbox};
 use crate::node::NodeContext;
 use crate::recovery::FoundingRecord;
+use crate::replicas::ReplicaHandle;
 use crate::storage::state::{GroupState, StagedState};
 
 const NO_ROOM: &str =
@@ -135,14 +136,20 @@ async fn receive(
         }
     };
 
+    install(&replica, ReceivedCopy { staged, order }).await?;
+    Ok(index)
+}
+
+/// Has the replica switch to a complete copy.
+pub(super) async fn install(replica: &ReplicaHandle, copy: ReceivedCopy) -> Result<(), String> {
     let (reply, answer) = oneshot::channel();
-    let prepared = Box::new(ReceivedCopy { staged, order });
+    let prepared = Box::new(copy);
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
     // The next start cleans up after a failure here.
     if let Err(error) = replica.state.drop_replaced() {
-        tracing::warn!(%group, %error, "cannot delete the replaced state; the next start will delete it");
+        tracing::warn!(group = %replica.id, %error, "cannot delete the replaced state; the next start will delete it");
     }
-    Ok(index)
+    Ok(())
 }
 
 async fn receive_rows(
@@ -185,7 +192,7 @@ async fn receive_rows(
 }
 
 /// Checks that the received rows are a state of `group`, and adds this replica's local rows. Durable on return.
-fn complete(
+pub(super) fn complete(
     group: GroupId,
     own: &GroupState,
     staged: &StagedState,
@@ -210,7 +217,7 @@ fn complete(
 async fn ask(
     mailbox: &Mailbox,
     input: Input,
-    answer: oneshot::Receiver<Result<(), multicast::InstallRefused>>,
+    answer: oneshot::Receiver<Result<(), CopyRefused>>,
 ) -> Result<(), String> {
     mailbox.push(input);
     answer

@@ -13,7 +13,7 @@ use std::time::Duration;
 use metadata::wire::operate::{Operated, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ids::{Ballot, GroupId, Incarnation, LogIndex, ReplicaId};
-use multicast::{Entry, Event, InstallRefused, Level, Time, Writes};
+use multicast::{Entry, Event, Level, Time, Writes};
 use net::Endpoint;
 use parking_lot::Mutex;
 use replica::{Leases, LogEvent, Output, ReplicaCore};
@@ -25,7 +25,7 @@ use crate::audit::Audit;
 use crate::backup::LogPosition;
 use crate::clock::Clock;
 use crate::config::GroupInfo;
-use crate::copy::{self, Copies, OutgoingCopy, ReceivedCopy};
+use crate::copy::{self, Copies, CopyRefused, OutgoingCopy, ReceivedCopy};
 use crate::error::{Error, Result};
 use crate::lag::History;
 use crate::nodes::Nodes;
@@ -235,7 +235,7 @@ impl Driver {
             Input::Position(reply) => _ = reply.send(LogPosition::of(core.ordering(), &self.parts.state)),
             Input::Report(report) => report(self.status()),
             // The requester may be gone.
-            Input::CopyOffered { index, reply } => _ = reply.send(core.ordering().check_transfer(index)),
+            Input::CopyOffered { index, reply } => _ = reply.send(self.check_offer(index)),
             Input::InstallCopy { prepared, reply } => _ = reply.send(self.install(now, *prepared)?),
             Input::CopySent { to, installed } => core.handle_transfer_ended(now, to, installed),
             Input::HandOver(done) => self.leaving = core.hand_over(now).map(|_| done),
@@ -285,6 +285,8 @@ impl Driver {
             }
             Input::ClockCorrected => core.correct_clock(now, self.parts.router.clock_correction_ns()),
             Input::Members { group, members } => core.learn_members(now, group, members),
+            Input::Forced(number) => core.hear_force(now, number),
+            Input::GiveUpOldState => core.give_up_old_state(),
             Input::Leave { members, reply } => {
                 core.hear_removal(now, &members);
                 // A replica that was just added may not know it yet.
@@ -466,8 +468,24 @@ impl Driver {
         }
     }
 
+    /// Whether the replica would take a copy at this index, as far as it can tell without the rows.
+    fn check_offer(&self, index: LogIndex) -> std::result::Result<(), CopyRefused> {
+        if self.parts.core.keeps_old_state() {
+            return Err(CopyRefused::KeepsOldState);
+        }
+        Ok(self.parts.core.ordering().check_transfer(index)?)
+    }
+
     /// Replaces the state with a received copy. The inner error refuses the copy; the outer one stops the node.
-    fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
+    fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), CopyRefused>> {
+        let ReceivedCopy { staged, order } = prepared;
+        let index = order.applied();
+        // The state may have caught up from the log meanwhile.
+        let mut checked = self.check_offer(index);
+        if checked.is_ok() && !self.parts.core.admits_copy(now, order.generation()) {
+            checked = Err(CopyRefused::KeepsOldState);
+        }
+
         let DriverParts {
             group,
             core,
@@ -476,10 +494,7 @@ impl Driver {
             generations,
             ..
         } = &mut self.parts;
-        let ReceivedCopy { staged, order } = prepared;
-        let index = order.applied();
-        // The state may have caught up from the log meanwhile.
-        if let Err(refused) = core.ordering().check_transfer(index) {
+        if let Err(refused) = checked {
             if let Err(error) = staged.discard() {
                 tracing::warn!(
                     %group,
@@ -560,6 +575,7 @@ impl Driver {
                 }
             }
             LogEvent::Ordering(Event::BecameReady { ballot }) => self.led = Some(*ballot),
+            LogEvent::Ordering(Event::Contradicted { .. }) => core.keep_old_state(),
             LogEvent::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
             // A removed replica usually gets no more entries, so its own log does not show the removal.
             LogEvent::Ordering(Event::Expelled { .. }) => {
@@ -587,8 +603,8 @@ impl Driver {
     fn quarantine(&self, why: &str) -> Result<()> {
         tracing::error!(
             group = %self.parts.group, why,
-            "this replica's state differs from its group's: it is quarantined until a state transfer arrives; check \
-             disk and memory"
+            "this replica's state differs from its group's: it is quarantined until a state transfer arrives; see \
+             `globalfs status`"
         );
         self.parts.view.close();
         self.parts.state.quarantine(why)
@@ -629,7 +645,7 @@ impl Driver {
             }
             LogEvent::Ordering(Event::Contradicted { index }) => tracing::error!(
                 %group, index = index.0,
-                "a forced membership change discarded entries that this replica has; it is waiting for a state transfer"
+                "the group was forced to continue without entries that this replica has; see `globalfs status`"
             ),
             LogEvent::Ordering(Event::Expelled { version }) => {
                 tracing::warn!(
@@ -715,6 +731,7 @@ impl Driver {
         (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.stats();
         status.executed = core.executed();
 
+        status.keeps_old_state = core.keeps_old_state();
         status.quarantine = core.quarantine().map(str::to_owned);
         if core.quarantine().is_some() {
             status.role = ReplicaRole::Quarantined;

@@ -16,7 +16,7 @@ use multicast::command::Command;
 use multicast::core::{DeferrableInputs, SessionChange};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::message::Message;
-use multicast::{InstallRefused, Level, MemberChange, Membership};
+use multicast::{Level, MemberChange, Membership};
 use parking_lot::{Condvar, Mutex};
 use replica::upgrade::Readiness;
 use tokio::sync::Notify;
@@ -24,7 +24,7 @@ use tokio::sync::oneshot::Sender;
 
 use super::view::PendingRead;
 use crate::backup::LogPosition;
-use crate::copy::ReceivedCopy;
+use crate::copy::{CopyRefused, ReceivedCopy};
 use crate::server::client::Ticket;
 use crate::status::GroupStatus;
 
@@ -70,12 +70,12 @@ pub enum Input {
     CopyOffered {
         /// The copy's applied index.
         index: LogIndex,
-        reply: Sender<Result<(), InstallRefused>>,
+        reply: Sender<Result<(), CopyRefused>>,
     },
     /// Replaces the state with a completely received copy.
     InstallCopy {
         prepared: Box<ReceivedCopy>,
-        reply: Sender<Result<(), InstallRefused>>,
+        reply: Sender<Result<(), CopyRefused>>,
     },
     /// An outgoing copy has finished.
     CopySent {
@@ -117,6 +117,10 @@ pub enum Input {
     ClockCorrected,
     /// Another replica on this node has learned a group's membership.
     Members { group: GroupId, members: Membership },
+    /// A bucket shows the group's force of this number.
+    Forced(u64),
+    /// An operator gives up the entries that a force has dropped.
+    GiveUpOldState,
     /// Asks whether this replica may be deleted, which requires that it is not a member.
     Leave {
         /// The membership that the group's primary reported to the operator.
@@ -181,6 +185,8 @@ impl Input {
             | Input::Skip { .. }
             | Input::ClockCorrected
             | Input::Members { .. }
+            | Input::Forced(_)
+            | Input::GiveUpOldState
             | Input::Leave { .. }
             | Input::Stop => false,
         }

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use bytes::Bytes;
 use metadata::Store;
 use multicast::Record;
-use multicast::ids::{GroupId, Level, LogIndex};
+use multicast::ids::{Ballot, GroupId, Level, LogIndex};
 use tokio::sync::oneshot;
 
 use crate::backup::{self, LogPosition, Sink};
@@ -84,6 +84,11 @@ impl LedGroup {
         } else {
             Records::Some(records)
         })
+    }
+
+    /// The ballot of an entry that the log on disk has.
+    pub fn ballot(&self, index: LogIndex) -> Option<Ballot> {
+        self.wal.upgrade()?.ballot(self.id, index)
     }
 
     /// Calls `begin` with the state's index, and passes all its rows to `sink`, while the replica goes on.

@@ -106,8 +106,7 @@ pub(crate) struct NodeContext {
     pub older_clients: OlderClients,
     /// See [`Node::set_superseded`].
     pub superseded: RwLock<Option<String>>,
-    /// See [`Node::set_fenced_groups`].
-    fenced_groups: RwLock<BTreeMap<GroupId, LogIndex>>,
+    pub catch_ups: crate::copy::CatchUps,
     pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
@@ -246,7 +245,7 @@ impl Node {
             clients: Clients::new(config.limits.clients_max),
             older_clients: OlderClients::default(),
             superseded: RwLock::new(config.superseded.clone()),
-            fenced_groups: RwLock::new(config.fenced_groups.clone()),
+            catch_ups: Default::default(),
             config,
             name: me.name,
             replicas: Replicas::default(),
@@ -419,12 +418,14 @@ impl Node {
         self.observe(|seen| seen.superseded = reason);
     }
 
-    /// Names the groups that a failover has taken from this node's region, each with an index before its fork. The node
-    /// may learn of that before any peer has deposed its old primaries, which must acknowledge nothing meanwhile.
-    ///
-    /// The *fork* is the first log index that the failover may have given to another entry.
-    pub fn set_fenced_groups(&self, groups: BTreeMap<GroupId, LogIndex>) {
-        *self.shared.fenced_groups.write() = groups;
+    /// Tells each replica the number of its group's latest force: see [`multicast::Core::hear_force`]. The buckets may
+    /// show that long before a peer deposes an old primary.
+    pub fn hear_forces(&self, forces: &BTreeMap<GroupId, u64>) {
+        for (group, number) in forces {
+            if let Some(replica) = self.shared.replicas.get(*group) {
+                replica.mailbox.push(Input::Forced(*number));
+            }
+        }
     }
 
     /// The groups that this node has a replica of.
@@ -575,16 +576,6 @@ impl std::fmt::Debug for Node {
 }
 
 impl NodeContext {
-    /// Whether a failover has taken the group from this region, and the replica here is still in a *generation* (the
-    /// part of a log between two forced changes of members) from before that. The replica must then acknowledge
-    /// nothing, even if it believes that it is the primary.
-    pub fn is_fenced(&self, group: GroupId) -> bool {
-        self.fenced_groups
-            .read()
-            .get(&group)
-            .is_some_and(|before_fork| self.generations.of(group).first <= *before_fork)
-    }
-
     /// Waits up to `timeout`; true if the node is stopping.
     pub(crate) fn wait_for_stop(&self, timeout: Duration) -> bool {
         self.stop_signal.wait(timeout)

@@ -42,11 +42,7 @@ impl NodeContext {
             .collect();
         groups.extend(late);
 
-        let mut observations = self.observations.lock().clone();
-        // A replica is *fenced* if a failover has continued its group without it, so that it must refuse updates.
-        let fenced = replicas.iter().filter(|replica| self.is_fenced(replica.id));
-        observations.fenced_groups = fenced.map(|replica| replica.id.0).collect();
-
+        let observations = self.observations.lock().clone();
         NodeStatus {
             newest_level: Level::NEWEST.0,
             disk: Some(self.folder.incarnation().to_string()),

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use super::budget::Budget;
 use super::client::{Client, Ticket};
+use crate::backup::{BackupSearch, LogEnd};
 use crate::clock::Clock;
 use crate::node::NodeContext;
 use crate::request_log::request_name;
@@ -58,6 +59,9 @@ pub trait NodeServices: Send + Sync {
         label: Label,
         wanting: (GroupId, Amount),
     ) -> Pin<Box<dyn Future<Output = Result<Room, String>> + Send>>;
+
+    /// Replays a group's backup if it goes further than this log. Blocks for as long as that takes.
+    fn backup_beyond(&self, group: GroupId, log: LogEnd) -> Result<BackupSearch, String>;
 }
 
 /// The node's access document and its tenants' clients. Until it has a document, it admits no tenant.
@@ -80,6 +84,11 @@ struct Connected {
 }
 
 impl AccessControl {
+    /// `None` until the node's process has set them.
+    pub(crate) fn services(&self) -> Option<&Arc<dyn NodeServices>> {
+        self.services.get()
+    }
+
     pub(crate) fn new(clock: Clock) -> AccessControl {
         AccessControl {
             state: Mutex::default(),

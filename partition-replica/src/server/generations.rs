@@ -23,11 +23,6 @@ pub struct Generations {
 }
 
 impl Generations {
-    /// The generation of this node's replica of a group.
-    pub fn of(&self, group: GroupId) -> Generation {
-        self.by_group.lock().get(&group).copied().unwrap_or_default()
-    }
-
     /// Records the generation of the state that a replica is about to publish.
     pub fn record(&self, group: GroupId, generation: Generation) {
         let mut by_group = self.by_group.lock();

@@ -12,10 +12,13 @@ use metadata::read::leftovers::leftovers;
 use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::Level;
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, LogIndex};
+use multicast::safeguard::Safeguard;
 
 use super::access;
 use super::client::Ticket;
+use crate::audit::dropped;
+use crate::copy::CatchUps;
 use crate::group::mailbox::Input;
 use crate::node::NodeContext;
 
@@ -131,6 +134,8 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             | Operation::Force { .. }
             | Operation::Rebuild { .. }
             | Operation::Leftovers { .. }
+            | Operation::CatchUp { .. }
+            | Operation::Dropped { .. }
             | Operation::RaiseLevel { .. }
             | Operation::ForceLevel { .. },
             None,
@@ -144,6 +149,22 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
                 .map(|found| Operated::Leftovers(Box::new(found)))
                 .ok_or(Refusal::Quarantined)
         }),
+        (Operation::CatchUp { .. }, Some(replica)) => {
+            let polled = CatchUps::poll(shared, replica);
+            ticket.reply(Reply::Operated(polled.unwrap_or_else(Operated::Refused)));
+        }
+        (Operation::Dropped { after, .. }, Some(_)) => on_disk(shared, ticket, move |shared| {
+            let dropped = dropped::read(&shared.wal, group, after);
+            let dropped = dropped.map_err(|error| Refusal::Failed(error.to_string()))?;
+            Ok(Operated::Dropped(Box::new(dropped)))
+        }),
+        (Operation::Discard { members, .. }, Some(replica))
+            if members.has(shared.config.number, replica.incarnation) =>
+        {
+            tracing::warn!(%group, "giving up the entries that a force has dropped; a state transfer follows");
+            replica.mailbox.push(Input::GiveUpOldState);
+            ticket.reply(Reply::Operated(Operated::Rebuilding));
+        }
         (Operation::Host { .. }, _) => on_disk(shared, ticket, move |shared| shared.host(group).map(Operated::Hosted)),
         (Operation::Unhost { members, .. } | Operation::Discard { members, .. }, _) => {
             on_disk(shared, ticket, move |shared| {
@@ -165,25 +186,29 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     }
 }
 
-/// A replica that a failover has left behind may have updates that no other has. Only `region return`, which saves
-/// those, may end it. Returns the reason if the operation would delete or reuse such a replica.
+/// A replica that a force has left behind may have updates that no other has. Only `region return`, which saves those,
+/// may end it. Returns the reason if the operation would delete or reuse such a replica.
 fn protects_old_replica(shared: &NodeContext, operation: &Operation) -> Option<String> {
     let group = operation.group();
-    // Each failover *forces* the group and begins a new generation. A replica whose generation number is below this
-    // count is from before the last failover.
-    let forces = match operation {
-        Operation::Unhost { members, .. } => members.times_forced(),
-        Operation::Host { .. } | Operation::Rebuild { .. } => shared.router.members().of(group)?.times_forced(),
+    let members = match operation {
+        Operation::Unhost { members, .. } => members.clone(),
+        Operation::Host { .. } => shared.router.members().of(group)?,
         _ => return None,
     };
-    let has_replica = shared.replicas.get(group).is_some();
-    let is_given_up = shared.nodes.is_lost(shared.config.number) || shared.superseded.read().is_some();
+    let replica = shared.replicas.get(group)?;
+    let header = replica.view.header();
 
-    (has_replica && is_given_up && shared.generations.of(group).number < forces).then(|| {
-        "its replica is from before a failover, and may have updates that no other node has: save or discard them with \
-         `globalfs region return` first"
-            .into()
-    })
+    // A member guards its state by itself, because it is overwritten only by a state transfer.
+    let is_member = members.has(shared.config.number, replica.incarnation);
+    let is_earlier = header.generation.number < members.times_forced();
+    if is_member || !is_earlier || header.applied == LogIndex::ZERO || !Safeguard::OldReplicas.is_on() {
+        return None;
+    }
+    let region = shared.config.node().map(|node| node.region.clone()).unwrap_or_default();
+    Some(format!(
+        "its replica is from before a failover or recovery, and may have updates that no other node has: save or \
+         discard them with `globalfs region return {region}` first"
+    ))
 }
 
 /// Answers a request that blocks on the disk.

@@ -259,10 +259,6 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
             }
-            // A failover has moved this group elsewhere, although the replica here may still count itself primary.
-            if shared.is_fenced(group) {
-                return ticket.reply(Reply::NotPrimary { group, primary: None });
-            }
 
             shared.leases.lock().note(command.id.session, shared.clock.now());
             let client = ticket.client();

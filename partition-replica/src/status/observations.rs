@@ -25,9 +25,6 @@ pub struct Observations {
     pub layout: Option<LayoutReport>,
     /// Why the node refuses updates, if a restore or a failover has continued without it.
     pub superseded: Option<String>,
-    /// The groups whose replicas here refuse updates, because they are from before a failover.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub fenced_groups: Vec<u16>,
     /// The buckets from which files were imported, if the node leads the global group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<SourceStatus>,

@@ -42,6 +42,7 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         ballot_round: status.promised.round,
         ballot_owner: status.promised.owner.map(|owner| owner.0),
         level: core.order().level().0,
+        generation: Some(core.order().generation().number),
         last_index: status.last.0,
         last_ballot_round: status.last_ballot.round,
         last_ballot_owner: status.last_ballot.owner.map(|owner| owner.0),
@@ -70,6 +71,18 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         sessions: core.order().sessions().count(),
         skipped: core.order().skipped().iter().map(|index| index.0).collect(),
         ..GroupStatus::default()
+    }
+}
+
+impl GroupStatus {
+    /// Whether this replica of `node` is an *old replica*: its group, which `primary` leads, was forced to continue
+    /// without it. It may then have updates that no other replica has.
+    #[must_use]
+    pub fn is_old_beside(&self, node: u32, primary: &GroupStatus) -> bool {
+        let is_earlier = self.generation.is_some() && self.generation < primary.generation;
+        let mut members = primary.members.iter();
+        let is_member = members.any(|member| member.node == node && member.incarnation == self.incarnation);
+        self.keeps_old_state || (is_earlier && !is_member && self.applied_index > 0)
     }
 }
 

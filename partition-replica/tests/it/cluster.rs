@@ -161,7 +161,7 @@ impl Cluster {
             },
             seed: None,
             superseded: None,
-            fenced_groups: Default::default(),
+            forces: Default::default(),
             audit: None,
             founding_level: Level::NEWEST,
             identity: self.identities[&node].clone(),

@@ -395,7 +395,7 @@ fn change_that_was_planned_for_other_members_is_refused() {
 }
 
 #[test]
-fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
+fn node_keeps_its_old_replica_until_that_is_discarded() {
     let cluster = cluster(steady_timeouts(), 1);
     let mut operator = Operator::new(&cluster);
     let old = operator.members(&cluster);
@@ -403,7 +403,6 @@ fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
     wait_until("the replica has its level", || {
         status(&cluster, 2).is_some_and(|replica| replica.applied_index > 0)
     });
-    cluster.node(2).note_lost_regions(vec!["region-2".into()]);
 
     let refused = operator.ask(
         &cluster,
@@ -425,29 +424,16 @@ fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
 }
 
 #[test]
-fn old_primary_takes_no_update_once_the_topology_has_its_failover() {
+fn old_primary_takes_no_update_once_it_has_heard_of_a_force() {
     let cluster = Cluster::start_with_sole_voter(GROUP, 1);
     let mut client = Client::open(&cluster, 1);
     let command = client.command(&metadata::wire::op::FsOp::SetData {
         home: GROUP,
         regions: vec![1],
     });
-    let update = Request::Update { group: GROUP, command };
 
-    cluster
-        .node(1)
-        .set_fenced_groups([(GROUP, multicast::ids::LogIndex(1))].into());
-    assert_eq!(
-        client.answer(&cluster, ReplicaId(1), &update),
-        Reply::NotPrimary {
-            group: GROUP,
-            primary: None
-        }
-    );
-
-    cluster.node(1).set_fenced_groups([].into());
-    assert!(matches!(
-        client.answer(&cluster, ReplicaId(1), &update),
-        Reply::Updated { .. }
-    ));
+    cluster.node(1).hear_forces(&[(GROUP, 1)].into());
+    wait_until("the primary steps down", || cluster.primary(GROUP).is_none());
+    let reply = client.answer(&cluster, ReplicaId(1), &Request::Update { group: GROUP, command });
+    assert!(matches!(reply, Reply::NotPrimary { .. }), "{reply:?}");
 }

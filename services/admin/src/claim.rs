@@ -1,21 +1,23 @@
 //! Lets only one of two rival commands begin a new history.
 //!
-//! A failover or `group recover` continues groups without a quorum. Operators on both sides of a cut may do that at
-//! once, each giving up the other side, and both sides would then acknowledge writes.
+//! A failover or `group recover` continues groups without a quorum, a restore replaces them, and a change of bucket
+//! moves their contents. Operators on both sides of a cut may do such things at once, each without the other side, and
+//! both sides would then acknowledge writes.
 //!
-//! So before it changes anything, such a command *claims* the next epoch in every bucket that it reaches, by a
-//! conditional put. The claim names its *winners*, the nodes that are to continue, and what it gives up. A command is
-//! refused if it would continue from something that another claim has given up.
+//! So before it changes anything, such a command *claims* the next number, its *epoch*, in every bucket that it reaches,
+//! by a conditional put. The claim names its *winners*, the nodes that are to continue, and what it gives up. A command
+//! is refused if it would continue from something that another claim has given up.
 //!
 //! A claim stops no node, because its command may have been killed or refused before it did anything. Nodes stop at
-//! the [marks](maintenance::succession) that the command leaves afterwards.
+//! the [marks](maintenance::succession) of what it has done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::config::topology::KnownLog;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use datastore::{Bucket, Series};
+use datastore::Bucket;
 use futures::future::join_all;
 use maintenance::succession;
 use multicast::safeguard::Safeguard;
@@ -32,6 +34,8 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Claim {
     /// The command, for messages.
     pub command: String,
+    /// A random number, which tells two runs of one command apart.
+    pub run: u64,
     /// The names of the nodes that are to continue.
     pub winners: BTreeSet<String>,
     /// The replicas from which groups are forced to continue.
@@ -40,6 +44,21 @@ pub struct Claim {
     pub lost_nodes: BTreeSet<String>,
     /// The single replicas that are given up.
     pub lost_replicas: BTreeSet<Replica>,
+    /// Where the logs of the survivors end.
+    pub forks: Vec<Fork>,
+}
+
+/// The end of what a forced group keeps. Old replicas are compared with it, before they are overwritten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fork {
+    /// The group's id.
+    pub group: u16,
+    /// The number of the generation that the force ends.
+    pub generation: u64,
+    /// How far the survivor's log went.
+    pub log: KnownLog,
+    /// The time of its last entry.
+    pub time_ns: u64,
 }
 
 /// One replica of a group. A later one on the same node has another incarnation.
@@ -54,6 +73,20 @@ pub struct Replica {
 }
 
 impl Claim {
+    /// The claim of a command, before it names any node.
+    pub fn of_command(command: String) -> Claim {
+        Claim {
+            command,
+            run: rand::random(),
+            ..Claim::default()
+        }
+    }
+
+    /// The contents of the claim's object.
+    pub fn encode(&self) -> Result<String> {
+        serde_json::to_string(self).or_kind(ErrorKind::Other)
+    }
+
     /// Whether this claim gives up something from which `other` would continue.
     fn excludes(&self, other: &Claim) -> bool {
         !self.lost_nodes.is_disjoint(&other.winners) || !self.lost_replicas.is_disjoint(&other.survivors)
@@ -68,34 +101,88 @@ impl Claim {
     }
 }
 
-/// Claims the next epoch, and returns it. `None` if no bucket has taken the claim. `given_up` names the nodes that the
-/// operator knows to be gone: claims whose winners are all among them do not count.
-pub async fn next_epoch(operator: &Operator<'_>, claim: &Claim, given_up: &[String]) -> Result<Option<u64>> {
-    let cluster = operator.cluster;
-    let text = serde_json::to_string(claim).or_kind(ErrorKind::Other)?;
-    let (mut buckets, statuses) = tokio::join!(reachable_buckets(cluster), operator.statuses());
-    let answering = BTreeSet::from_iter(statuses.into_iter().map(|(_, status)| status.name));
+/// The buckets in which a command claims its epoch.
+pub struct Claimant<'a> {
+    /// The cluster's buckets that have answered so far, in the order of the regions.
+    buckets: Vec<Bucket>,
+    /// The epoch of the command's topology, which includes what earlier claims have done.
+    epoch: u64,
+    /// The names of the nodes that answer.
+    pub answering: BTreeSet<String>,
+    /// The nodes that the operator knows to be gone. Claims whose winners are all among them do not count.
+    given_up: &'a [String],
+}
 
-    // The claims are read once more after the own one is written: a rival that has seen other buckets may have taken
-    // another number at the same time.
-    let mut claimed = None;
-    loop {
-        let stored = read_claims(&mut buckets, cluster.epoch).await;
+impl<'a> Claimant<'a> {
+    /// Finds the buckets and the nodes that answer.
+    pub async fn begin(operator: &Operator<'_>, given_up: &'a [String]) -> Claimant<'a> {
+        let (buckets, statuses) = tokio::join!(open_buckets(operator.cluster), operator.statuses());
+        Claimant {
+            buckets: buckets.into_iter().flatten().collect(),
+            epoch: operator.cluster.epoch,
+            answering: statuses.into_iter().map(|(_, status)| status.name).collect(),
+            given_up,
+        }
+    }
+
+    /// Fails if a rival has claimed an epoch. Returns the last epoch that was claimed.
+    pub async fn check(&mut self, claim: &Claim) -> Result<u64> {
+        let stored = read_claims(&mut self.buckets, self.epoch).await;
         let mut others = stored.values().flatten();
-        if let Some(rival) = others.find(|other| other.is_rival_of(claim, &answering, given_up))
+        if let Some(rival) = others.find(|other| other.is_rival_of(claim, &self.answering, self.given_up))
             && Safeguard::Claims.is_on()
         {
             return Err(refusal(rival));
         }
-        if claimed.is_some() || buckets.is_empty() {
-            return Ok(claimed);
-        }
+        Ok(stored.keys().last().copied().unwrap_or(self.epoch))
+    }
 
-        let last = stored.keys().last().copied().unwrap_or(cluster.epoch);
-        if write_claim(&mut buckets, last + 1, &text).await {
-            claimed = Some(last + 1);
+    /// Claims the next epoch, and returns it. `None` if no bucket has taken the claim.
+    pub async fn claim(mut self, claim: &Claim) -> Result<Option<u64>> {
+        let text = claim.encode()?;
+        // The claims are read once more after the own one is written: a rival that has seen other buckets may have
+        // taken another number at the same time.
+        let mut claimed = None;
+        loop {
+            let last = self.check(claim).await?;
+            if claimed.is_some() || self.buckets.is_empty() {
+                return Ok(claimed);
+            }
+            let Some(next) = last.checked_add(1) else {
+                let problem =
+                    format!("a bucket has the object globalfs-epochs/{last}, which no command has written: delete it");
+                return Err(Failure::new(ErrorKind::Damaged, problem));
+            };
+            if write_claim(&mut self.buckets, next, &text).await {
+                claimed = Some(next);
+            }
         }
     }
+}
+
+/// Says what a command cannot rule out, if some buckets do not answer: a rival may reach only those.
+pub async fn doubt(cluster: &Cluster) -> Option<String> {
+    let mut silent = Vec::new();
+    for (region, bucket) in cluster.regions.iter().zip(open_buckets(cluster).await) {
+        if bucket.is_none() && region.lost.is_none() {
+            silent.push(region.name.as_str());
+        }
+    }
+    if silent.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the bucket of {} does not answer. Nodes that reach no other bucket will not hear of this command, and a \
+         failover or recovery on their side cannot be ruled out: make sure that they are stopped",
+        silent.join(", ")
+    ))
+}
+
+/// The forks of all claims since the cluster's restore. A claim's command may have ended before it forced anything.
+pub async fn forks(cluster: &Cluster) -> Vec<Fork> {
+    let mut buckets = Vec::from_iter(open_buckets(cluster).await.into_iter().flatten());
+    let claims = read_claims(&mut buckets, cluster.volume.restored.unwrap_or_default()).await;
+    claims.into_values().flatten().flat_map(|claim| claim.forks).collect()
 }
 
 fn refusal(rival: &Claim) -> Failure {
@@ -108,20 +195,14 @@ fn refusal(rival: &Claim) -> Failure {
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// The cluster's buckets that answer, in the order of the regions.
-pub async fn reachable_buckets(cluster: &Cluster) -> Vec<Bucket> {
+/// The bucket of each region, if it answers.
+async fn open_buckets(cluster: &Cluster) -> Vec<Option<Bucket>> {
     let attempts = cluster
         .regions
         .iter()
         .map(|region| timeout(BUCKET_TIMEOUT, open_if_own(cluster, region)));
-
-    let mut buckets = Vec::new();
-    for attempt in join_all(attempts).await {
-        if let Ok(Ok(Some(bucket))) = attempt {
-            buckets.push(bucket);
-        }
-    }
-    buckets
+    let opened = join_all(attempts).await;
+    opened.into_iter().map(|attempt| attempt.ok()?.ok()?).collect()
 }
 
 /// Fails for another cluster's bucket. `None` for a directory without a stamp, which may be the mount point of a
@@ -139,7 +220,7 @@ async fn open_if_own(cluster: &Cluster, region: &Region) -> Result<Option<Bucket
 async fn read_claims(buckets: &mut Vec<Bucket>, epoch: u64) -> BTreeMap<u64, Vec<Claim>> {
     let reads = buckets
         .iter()
-        .map(|bucket| timeout(BUCKET_TIMEOUT, bucket.claims_after(Series::Epochs, epoch)));
+        .map(|bucket| timeout(BUCKET_TIMEOUT, bucket.claims_after(epoch)));
     let answers = join_all(reads).await;
 
     let mut claims: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
@@ -160,7 +241,7 @@ async fn read_claims(buckets: &mut Vec<Bucket>, epoch: u64) -> BTreeMap<u64, Vec
 async fn write_claim(buckets: &mut Vec<Bucket>, number: u64, text: &str) -> bool {
     let mut at = 0;
     while let Some(bucket) = buckets.get(at) {
-        match timeout(BUCKET_TIMEOUT, bucket.claim(Series::Epochs, number, text)).await {
+        match timeout(BUCKET_TIMEOUT, bucket.claim(number, text)).await {
             Ok(Ok(true)) => at += 1,
             Ok(Ok(false)) => return false,
             Ok(Err(_)) | Err(_) => drop(buckets.remove(at)),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use cluster::progress::Progress;
+use cluster::progress::{Loss, Progress};
 use cluster::units::ByteSize;
 use fs_client::Client;
 use fs_client::connect::client_failure;
@@ -156,7 +156,7 @@ impl Operator<'_> {
             if !statuses.is_empty() {
                 heard = Instant::now();
             }
-            if let Some(primary) = primary_of(group.id, statuses) {
+            if let Some(primary) = primary_of(group.id, &statuses) {
                 return Ok(primary);
             }
             if heard.elapsed() >= SILENCE_MAX {
@@ -333,7 +333,8 @@ impl Operator<'_> {
         .await
     }
 
-    /// As `unhost`, for a replica that a failover has left behind, which its node protects from `unhost`.
+    /// As `unhost`, for a replica that a force has left behind, which its node protects from `unhost`. A member stays,
+    /// and takes a state transfer.
     pub(crate) async fn discard(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
         self.end_replica(
             group,
@@ -348,7 +349,7 @@ impl Operator<'_> {
 
     async fn end_replica(&self, group: &Group, node: ReplicaId, request: Operation) -> Result<bool> {
         match self.client.operate(node, request).await {
-            Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
+            Ok(Reply::Operated(Operated::Unhosted | Operated::Rebuilding)) => Ok(true),
             Ok(Reply::Operated(Operated::Refused(refusal))) => Err(Failure::new(
                 ErrorKind::Conflict,
                 format!("{}: group {}: {refusal}", self.name(node), group.name),
@@ -548,7 +549,7 @@ impl Operator<'_> {
     }
 
     /// Asks the judge which promises a change of a group's members would break. Only those with `sync` rest on members.
-    pub(crate) async fn breaches(&self, group: &Group, change: impl FnOnce(&mut Vec<Member>)) -> Vec<String> {
+    pub(crate) async fn breaches(&self, group: &Group, change: impl FnOnce(&mut Vec<Member>)) -> Vec<Loss> {
         let registry = tokio::time::timeout(2 * STATUS_TIMEOUT, self.client.registry()).await;
         if registry
             .into_iter()
@@ -602,19 +603,19 @@ pub fn is_transient(refused: ChangeRefused) -> bool {
 }
 
 /// Finds a group's primary in the statuses. If there are several, the highest ballot wins.
-pub(crate) fn primary_of(group: GroupId, statuses: Vec<(ReplicaId, NodeStatus)>) -> Option<Primary> {
-    let replicas = statuses.into_iter().flat_map(|(node, status)| {
+pub(crate) fn primary_of(group: GroupId, statuses: &[(ReplicaId, NodeStatus)]) -> Option<Primary> {
+    let replicas = statuses.iter().flat_map(|(node, status)| {
         status
             .groups
-            .into_iter()
+            .iter()
             .filter(move |found| found.group == group.0)
             .map(move |found| (node, found))
     });
     let primaries = replicas.filter(|(_, status)| status.role == ReplicaRole::Primary);
     let newest = primaries.max_by_key(|(_, status)| status.ballot_round)?;
     Some(Primary {
-        node: newest.0,
-        status: newest.1,
+        node: *newest.0,
+        status: newest.1.clone(),
     })
 }
 

@@ -1,6 +1,6 @@
-//! Keeps a failover from undoing a revocation.
+//! Keeps a failover from undoing a revocation, or any other change that takes rights away.
 //!
-//! Revocations are part of the topology, which a quorum of `global` commits. That quorum may lie in one region, and a
+//! Those are part of the topology, which a quorum of `global` commits. That quorum may lie in one region, and a
 //! failover continues from a replica elsewhere. A revocation is therefore safe only once every region with a replica
 //! of `global` has it. If it was lost all the same, the region's return takes it from the old replicas.
 
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node, Region};
-use cluster::error::Result;
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
-use fs_client::connect::topology;
+use fs_client::connect::{client_failure, topology};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -42,11 +42,20 @@ pub async fn uninformed_regions(client: &Client, cluster: &Cluster) -> Vec<Strin
     uninformed
 }
 
+/// As [`uninformed_regions`], for the topology that this client has just changed.
+pub async fn await_regions(client: &Client, file: &Cluster) -> Result<Vec<String>> {
+    // A client reads its own updates, so this is no older than the change.
+    let stored = client.topology(0).await.map_err(client_failure)?;
+    let changed = stored.as_ref().map(Topology::parse).transpose();
+    let changed = changed.map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
+    Ok(uninformed_regions(client, &file.clone().with_topology(&changed.unwrap_or_default())).await)
+}
+
 /// Says what it means that these regions lack a revocation.
 pub fn warning(uninformed: &[String]) -> String {
     format!(
-        "the revocation has not reached {}: it does not apply there yet, and a failover would undo it. When the nodes \
-         there answer, or after the failover, repeat the command with the printed serial number or id",
+        "the change has not reached {}: it applies there only once the nodes answer, and a failover before that would \
+         undo it. Repeat the command after a failover, with the printed serial number or id if there is one",
         uninformed.join(", ")
     )
 }

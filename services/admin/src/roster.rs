@@ -19,6 +19,7 @@ use health::status;
 use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use net::{Role, Trust};
+use partition_replica::status::GroupStatus;
 use tokio::time::timeout;
 
 /// A node or a group that takes longer than this to answer counts as down.
@@ -125,6 +126,30 @@ pub(crate) fn request_moves_back(roster: &mut Roster, cluster: &Cluster, region:
     for group in displaced_groups(cluster, region) {
         roster.displaced.insert(group.to_owned(), region.name.clone());
     }
+}
+
+/// The region that has led a regional group, according to a replica from before its force. `None` if the servers do not
+/// choose the group's members.
+pub(crate) fn home_region<'a>(cluster: &'a Cluster, group: &Group, former: &GroupStatus) -> Option<&'a str> {
+    let is_regional = group.id != GroupId::GLOBAL && group.survives.is_empty();
+    if !is_regional || !cluster.is_planned(&group.name) {
+        return None;
+    }
+    let first_voter = former.voters.first()?;
+    let node = cluster.nodes.iter().find(|node| node.id.0 == *first_voter)?;
+    Some(&node.region)
+}
+
+/// Leaves it to the servers to move a recovered group back, once its region has servers for it.
+pub(crate) async fn request_move_back(client: &Client, cluster: &Cluster, group: &Group, home: &str) -> Result {
+    note(client, cluster, |roster| {
+        // The group may have been away from its first home already.
+        roster
+            .displaced
+            .entry(group.name.clone())
+            .or_insert_with(|| home.to_owned());
+    })
+    .await
 }
 
 /// Adds a certificate to the roster, if that lists keys. The certificate was issued into this machine's directory, and

@@ -81,12 +81,12 @@ impl<'a> Survey<'a> {
 
     /// The group's level according to its primary, if it has one.
     pub fn level(&self, group: &Group) -> Option<u16> {
-        let statuses = self
+        let statuses: Vec<(ReplicaId, NodeStatus)> = self
             .nodes
             .iter()
             .map(|(&node, status)| (node, status.clone()))
             .collect();
-        primary_of(group.id, statuses).map(|primary| primary.status.level)
+        primary_of(group.id, &statuses).map(|primary| primary.status.level)
     }
 
     /// The programs of the previous release that are connected. Nodes of that release report none.

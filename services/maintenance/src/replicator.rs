@@ -244,12 +244,15 @@ impl Replicator {
             // from another cloud first, because copying it from there is cheaper.
             let until = Instant::now() + Duration::from_millis(u64::from(lasts_ms) / 4);
             let running = Mutex::new(Round::default());
+            let generation = store.bucket_generation();
             put_slices_last(&mut tasks);
             let copies = futures::stream::iter(tasks).for_each_concurrent(BLOBS_AT_ONCE, |task| {
                 self.copy(store, direction, worker, task, until, &running)
             });
             copies.await;
             round = running.into_inner();
+            let reports = round.reports.into_iter();
+            round.reports = reports.map(|report| report.in_bucket_generation(generation)).collect();
             if round.ending() == Ending::Progress {
                 backoff.reset();
             }

@@ -8,17 +8,19 @@
 //! again while it misses a peer or a bucket fails. Once it has seen a mark it refuses updates. It saves what it has
 //! seen in its data directory, so that it also refuses after a restart without any bucket.
 //!
-//! `group recover` gives up only some voters of one group. Its marks name them, and stop only that group on their nodes.
+//! A failover and `group recover` also *force* groups: each continues from one replica, in a higher ballot. The mark of
+//! a force has that ballot's number. A replica promises it as if a peer had sent it, so the group's own rules stop the
+//! old history, durably. The new primary completes the marks that the command could not write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::config::{Cluster, Node, Region};
+use cluster::config::{Cluster, Node, Place, Region, place_of};
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{Bucket, BucketConfig};
-use futures::future::{join, join_all, try_join_all};
-use multicast::ids::{GroupId, LogIndex, ReplicaId};
+use futures::future::{join, join_all};
+use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use rand::seq::IndexedRandom;
 use serde::de::DeserializeOwned;
@@ -27,8 +29,6 @@ use tokio::time::timeout;
 
 /// The file in a node's data directory that records its successor.
 const FILE_NAME: &str = "superseded";
-/// The file in a node's data directory that records the recoveries which have given up its replicas.
-const RECOVERIES_FILE_NAME: &str = "recoveries";
 /// The limit for reading or writing the marks of one bucket. A node starts without the answer of a slower bucket.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -43,34 +43,6 @@ enum Successor {
     Restore,
 }
 
-/// The mark of a recovery that has continued a group without a node's replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Recovered {
-    /// The epoch that the recovery has claimed.
-    pub epoch: u64,
-    /// The group.
-    pub group: GroupId,
-    /// A log index before the point at which the group's old and new logs fork.
-    pub before_fork: LogIndex,
-}
-
-impl Recovered {
-    /// The mark is all in its object's name, so that one listing finds a node's marks.
-    fn name(self, node: ReplicaId) -> String {
-        let folder = recoveries_folder(node);
-        format!("{folder}/{}-{}-{}", self.epoch, self.group.0, self.before_fork.0)
-    }
-
-    fn parse(name: &str) -> Option<Recovered> {
-        let mut numbers = name.rsplit('/').next()?.split('-');
-        Some(Recovered {
-            epoch: numbers.next()?.parse().ok()?,
-            group: GroupId(numbers.next()?.parse().ok()?),
-            before_fork: LogIndex(numbers.next()?.parse().ok()?),
-        })
-    }
-}
-
 /// What one node knows of its successor.
 #[derive(Clone)]
 pub struct Succession {
@@ -78,8 +50,10 @@ pub struct Succession {
     file: PathBuf,
     /// The greatest successor that the node has seen a mark of.
     known: Option<Successor>,
-    /// The marks of recoveries that the node has seen, the latest last.
-    recoveries: BTreeSet<Recovered>,
+    /// The number of each group's latest force that the node has seen a mark of.
+    forces: BTreeMap<GroupId, u64>,
+    /// The marks of forces that this process has written, each with its bucket.
+    written_marks: BTreeSet<(Place, String)>,
 }
 
 impl Succession {
@@ -89,7 +63,8 @@ impl Succession {
         Ok(Succession {
             node: node.clone(),
             known: recall(&file)?,
-            recoveries: recall(&file.with_file_name(RECOVERIES_FILE_NAME))?.unwrap_or_default(),
+            forces: BTreeMap::new(),
+            written_marks: BTreeSet::new(),
             file,
         })
     }
@@ -119,31 +94,26 @@ impl Succession {
         }
     }
 
-    /// The groups that a failover or a recovery has forced to continue without this node. Each comes with a log index
-    /// before the point at which its old and new logs fork.
-    pub fn forced_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
-        let mut groups = self.failed_over_groups(cluster);
-        // A later failover or restore may have continued from an earlier index, so a mark ends with it.
-        for mark in &self.recoveries {
-            if mark.epoch > cluster.epoch && Safeguard::RecoveryMarks.is_on() {
-                groups.insert(mark.group, mark.before_fork);
-            }
-        }
-        groups
+    /// The number of each group's latest force, as far as the buckets have shown.
+    pub fn forces(&self) -> &BTreeMap<GroupId, u64> {
+        &self.forces
     }
 
-    /// The part of [`forced_groups`](Self::forced_groups) that a failover has taken from the node's region.
-    fn failed_over_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
-        // A failover without `is_suspended` is of an older release or level, whose replicas do not know where their
-        // log forks. It yields no groups.
-        let lost = cluster
-            .region(&self.node.region)
-            .ok()
-            .and_then(|region| region.lost.as_ref())
-            .filter(|lost| lost.is_suspended && lost.are_groups_forced);
-        let logs = lost.into_iter().flat_map(|lost| &lost.known_logs);
-        logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed))))
-            .collect()
+    /// Marks these forces in each bucket in which this process has not done so yet. Failures are left for the next call.
+    pub async fn complete_marks(&mut self, cluster: &Cluster, forces: &BTreeMap<GroupId, u64>) {
+        for region in cluster.regions.iter().filter(|region| region.is_in_use()) {
+            for (group, number) in forces {
+                let name = force_mark_name(cluster, *group, *number);
+                let mark = (place_of(&region.bucket), name.clone());
+                if self.written_marks.contains(&mark) {
+                    continue;
+                }
+                let Ok(Ok(())) = timeout(BUCKET_TIMEOUT, write_mark_in(cluster, region, &name, *number)).await else {
+                    break;
+                };
+                self.written_marks.insert(mark);
+            }
+        }
     }
 
     /// Looks for marks in all buckets.
@@ -170,29 +140,20 @@ impl Succession {
         let successor_reads = regions
             .iter()
             .map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
-        let recovery_reads = regions
+        let force_reads = regions
             .iter()
-            .map(|region| timeout(BUCKET_TIMEOUT, read_recoveries(cluster, region, self.node.id)));
-        let (successors, recoveries) = join(join_all(successor_reads), join_all(recovery_reads)).await;
+            .map(|region| timeout(BUCKET_TIMEOUT, read_forces(cluster, region)));
+        let (successors, forces) = join(join_all(successor_reads), join_all(force_reads)).await;
 
-        for marks in recoveries.into_iter().filter_map(|read| read.ok()?.ok()) {
-            self.learn_recoveries(cluster, marks);
+        let marks = forces.into_iter().filter_map(|read| read.ok()?.ok()).flatten();
+        for (group, number) in marks {
+            if Safeguard::ForceMarks.is_on() {
+                let latest = self.forces.entry(group).or_default();
+                *latest = number.max(*latest);
+            }
         }
         let successor = successors.into_iter().filter_map(|read| read.ok()?.ok()?).max();
         self.learn_successor(cluster, successor);
-    }
-
-    /// Saves the marks that are new.
-    fn learn_recoveries(&mut self, cluster: &Cluster, marks: Vec<Recovered>) {
-        for mark in marks {
-            if mark.epoch > cluster.epoch && self.recoveries.insert(mark) {
-                tracing::warn!(
-                    group = cluster.group_name(mark.group),
-                    "the group was recovered without this node; a replica from before that refuses updates"
-                );
-                remember(&self.file.with_file_name(RECOVERIES_FILE_NAME), &self.recoveries);
-            }
-        }
     }
 
     /// Saves a new successor if it makes the node refuse updates.
@@ -232,47 +193,57 @@ fn remember(file: &Path, marks: &impl Serialize) {
 
 /// Tells the nodes of a region that was given up, through every bucket that can be written. False if none can.
 pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
-    write_marks(cluster, &[mark_name(&lost.name)], cluster.epoch).await
+    write_mark(cluster, &mark_name(&lost.name), cluster.epoch).await
 }
 
-/// The same for the voters that a recovery has given up.
-pub async fn mark_recovered(cluster: &Cluster, voters: &[ReplicaId], mark: Recovered) -> bool {
-    let names = Vec::from_iter(voters.iter().map(|voter| mark.name(*voter)));
-    write_marks(cluster, &names, mark.epoch).await
+/// The same for the replicas that the group's force of this number has left behind.
+pub async fn mark_forced(cluster: &Cluster, group: GroupId, number: u64) -> bool {
+    write_mark(cluster, &force_mark_name(cluster, group, number), number).await
 }
 
-/// True if some bucket has taken all marks.
-async fn write_marks(cluster: &Cluster, names: &[String], epoch: u64) -> bool {
+/// True if some bucket has taken the mark.
+async fn write_mark(cluster: &Cluster, name: &str, number: u64) -> bool {
     let writes = cluster
         .regions
         .iter()
-        .map(|region| timeout(BUCKET_TIMEOUT, write_marks_in(cluster, region, names, epoch)));
+        .map(|region| timeout(BUCKET_TIMEOUT, write_mark_in(cluster, region, name, number)));
     let written = join_all(writes).await;
     written.into_iter().any(|result| matches!(result, Ok(Ok(()))))
 }
 
-async fn write_marks_in(cluster: &Cluster, region: &Region, names: &[String], epoch: u64) -> Result {
+async fn write_mark_in(cluster: &Cluster, region: &Region, name: &str, number: u64) -> Result {
     let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
-    let puts = names
-        .iter()
-        .map(|name| bucket.put_named(name, format!("{epoch}\n").into()));
-    try_join_all(puts).await?;
-    Ok(())
+    Ok(bucket.put_named(name, format!("{number}\n").into()).await?)
 }
 
-fn recoveries_folder(node: ReplicaId) -> String {
-    format!("globalfs-recoveries/{}", node.0)
+/// Ballots begin anew with a restore, so each has a folder of its own.
+fn forces_folder(cluster: &Cluster) -> String {
+    format!("globalfs-forces/{}", cluster.volume.restored.unwrap_or_default())
 }
 
-/// The marks of recoveries that the bucket of `region` has for a node.
-async fn read_recoveries(cluster: &Cluster, region: &Region, node: ReplicaId) -> Result<Vec<Recovered>> {
+/// The mark of a force is all in its object's name, so that one listing finds the marks of all groups.
+fn force_mark_name(cluster: &Cluster, group: GroupId, number: u64) -> String {
+    format!("{}/{}-{number}", forces_folder(cluster), group.0)
+}
+
+/// The groups and numbers of the forces that the bucket of `region` has marks of.
+async fn read_forces(cluster: &Cluster, region: &Region) -> Result<Vec<(GroupId, u64)>> {
     let bucket = open(region).await?;
-    let objects = bucket.list_named(&recoveries_folder(node)).await?;
+    let objects = bucket.list_named(&forces_folder(cluster)).await?;
     if !objects.is_empty() {
         // This fails for another cluster's bucket, whose marks must not stop this node.
         bucket.stamp_id(&cluster.owner_of_bucket(region)?).await?;
     }
-    Ok(objects.iter().filter_map(|(name, _)| Recovered::parse(name)).collect())
+
+    let mut forces = Vec::new();
+    for (name, _) in &objects {
+        if let Some((group, number)) = name.rsplit('/').next().and_then(|last| last.split_once('-'))
+            && let (Ok(group), Ok(number)) = (group.parse(), number.parse())
+        {
+            forces.push((GroupId(group), number));
+        }
+    }
+    Ok(forces)
 }
 
 /// The name of the object that holds the epoch of a region's last failover.

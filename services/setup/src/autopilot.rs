@@ -35,6 +35,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::demand::DemandPoll;
+use crate::old_replicas::OldReplicas;
 use crate::{DEADLINE, chores, expiry, first_roster, new_address, recovery};
 
 /// The pause after a round that has changed something.
@@ -73,6 +74,7 @@ struct Term {
     own_topology: Option<Topology>,
     /// A client without sessions that polls the nodes, and the addresses with which it was created.
     observer: Option<(Client, Vec<(ReplicaId, String)>)>,
+    old_replicas: OldReplicas,
 }
 
 impl Term {
@@ -191,6 +193,13 @@ impl Autopilot {
                 .await;
         }
 
+        if let Some((observer, _)) = &term.observer
+            && may_have_old_replicas(&answers)
+            && let Ok(options) = client_options(cluster, &self.node)
+        {
+            Box::pin(term.old_replicas.tend(cluster, observer, &options)).await;
+        }
+
         let steps = plan(&view);
         let due = Vec::from_iter(
             roster
@@ -260,6 +269,12 @@ impl Autopilot {
         });
         done.unwrap_or(WAITING_PAUSE)
     }
+}
+
+/// Whether some group was forced. Only the nodes' statuses, which cost more, show whether that has left replicas behind.
+fn may_have_old_replicas(answers: &BTreeMap<ReplicaId, Directory>) -> bool {
+    let mut reports = answers.values().flat_map(|directory| &directory.groups);
+    reports.any(|report| report.members.follows_force())
 }
 
 /// How the planner connects. A server that has joined by a token has an operator's certificate. Where the operator hands

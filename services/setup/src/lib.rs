@@ -25,6 +25,7 @@ pub mod found;
 pub mod import;
 pub mod join;
 pub mod new_address;
+mod old_replicas;
 mod reception;
 pub mod recovery;
 mod recovery_keys;

@@ -22,6 +22,8 @@ const TRANSIENT: [u8; 3] = [4, 6, 8];
 /// `Host::insist` runs a command at most this many times.
 const ATTEMPTS: usize = 5;
 
+static COMMANDS: LazyLock<clap::Command> = LazyLock::new(globalfs::command_tree);
+
 /// The parent of the directories of all machines.
 pub fn root() -> &'static Path {
     static ROOT: LazyLock<PathBuf> = LazyLock::new(|| std::env::temp_dir().join("machines"));
@@ -140,11 +142,25 @@ impl Host {
 
 /// The words of a line that name its command, such as `data set`.
 pub fn command_of(line: &str) -> String {
-    static TREE: LazyLock<clap::Command> = LazyLock::new(globalfs::command_tree);
-
-    let mut command = &*TREE;
+    let mut command = &*COMMANDS;
     let is_subcommand = |word: &&str| command.find_subcommand(word).map(|found| command = found).is_some();
     Vec::from_iter(line.split([' ', ',']).take_while(is_subcommand)).join(" ")
+}
+
+/// The line with `--json`, if its command has that option.
+pub fn with_json(line: &str) -> String {
+    let name = command_of(line.trim_start_matches("globalfs "));
+    let mut command = &*COMMANDS;
+    let mut has_option = false;
+    for word in name.split(' ') {
+        command = command.find_subcommand(word).unwrap_or(command);
+        has_option |= command.get_arguments().any(|option| option.get_long() == Some("json"));
+    }
+    if has_option && !line.contains("--json") {
+        format!("{line} --json")
+    } else {
+        line.to_owned()
+    }
 }
 
 /// A command or server that has been started.

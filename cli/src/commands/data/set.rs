@@ -61,7 +61,8 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         is_tree: args.tree,
         checks_buckets: !args.no_check,
     };
-    let report = set::run(client, cluster, &plan, &on_terminal(!json)).await?;
+    let progress = on_terminal(!json);
+    let report = set::run(client, cluster, &plan, &progress).await?;
 
     if json {
         let regions = report.groups.first().map_or(&report.regions, |policy| &policy.regions);
@@ -70,6 +71,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
             "schema": 1, "path": path, "groups": groups, "inodes": report.inodes, "regions": regions,
             "sync": report.sync, "policies": report.groups, "dropped": report.dropped,
             "dropped_sync": report.dropped_sync, "other_trees": report.other_trees,
+            "ended_promises": progress.ended_promises(),
         });
         say!("{document}");
         return Ok(Exit::Done);

@@ -304,7 +304,7 @@ async fn conclude(operator: &Operator<'_>, group: &Group, options: &ChangeOption
     say!(
         "{}",
         json!({ "schema": 1, "done": summary, "group": group.name, "version": members.version,
-        "members": members_json(operator, &members) })
+        "members": members_json(operator, &members), "ended_promises": operator.progress.ended_promises() })
     );
     Ok(Exit::Done)
 }

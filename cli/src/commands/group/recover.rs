@@ -3,7 +3,8 @@
 use std::io::{IsTerminal, Write};
 
 use admin::fsck::tree;
-use admin::group::recover;
+use admin::group::force::Waivers;
+use admin::group::recover::{self, Outcome};
 use admin::operator::Operator;
 use clap::Args;
 use cluster::config::Group;
@@ -22,8 +23,9 @@ pub const HELP: &str = "Examples:
 
 Use this only if a quorum of the group's disks is permanently lost. The replica named by --from, a voter or a \
 learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters \
-among them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A \
-voter that is not kept stops taking the group's updates when it sees the recovery in a bucket.";
+among them vote again once they have caught up. Acknowledged updates that reached neither that replica nor the \
+backup are lost. A voter that is not kept stops when it sees the recovery in a bucket, and keeps what only it has \
+for `globalfs region return`.";
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -38,6 +40,9 @@ pub struct RecoverArgs {
     /// Go on although a failover or recovery has continued on these nodes, because they are permanently lost
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     give_up: Vec<String>,
+    /// Go on although the backup is further ahead and cannot be loaded
+    #[arg(long)]
+    ignore_backup: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -55,24 +60,33 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
     tell!("{}", recovery.warning);
     confirm(group, args.yes)?;
 
-    let unfenced = recover::run(operator, group, from, &recovery, &args.give_up).await?;
+    let waivers = Waivers {
+        given_up: args.give_up.clone(),
+        ignores_backup: args.ignore_backup,
+    };
+    let Outcome {
+        last_index,
+        from_backup,
+        unfenced,
+    } = recover::run(operator, &recovery, &waivers).await?;
     // The group may have lost its half of updates that involved other groups, so names and inodes may disagree. This
     // finds and repairs such cases.
     let tree = tree::reconcile(operator, client_options).await;
 
-    let kept: Vec<&String> = recovery.keep.iter().map(|node| &node.name).collect();
+    let kept: Vec<&String> = recovery.force.keep.iter().map(|node| &node.name).collect();
     match args.output.json {
         true => say!(
             "{}",
             json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
-            "lost_behind": recovery.survivor.last_index, "tree": tree, "unfenced": unfenced })
+            "lost_behind": last_index, "from_backup": from_backup, "tree": tree, "unfenced": unfenced })
         ),
         false => say!("group {} continues with {} as its only voter", group.name, from.name),
     }
     tree.lines().for_each(|line| tell!("{line}"));
     if !unfenced.is_empty() {
         tell!(
-            "no bucket has recorded the recovery, so {} would go on taking updates: never start them on their old disks",
+            "no bucket has recorded the recovery yet, so {} would go on taking updates: keep them stopped until a bucket \
+             works again",
             unfenced.join(", ")
         );
     }

@@ -52,7 +52,8 @@ pub async fn run(operator: &Operator<'_>, file: &Cluster, args: &MoveArgs) -> Re
     match (args.output.json, args.dry_run) {
         (true, dry_run) => say!(
             "{}",
-            json!({ "schema": 1, "group": name, "region": args.to, "voters": voters, "from": from, "dry_run": dry_run })
+            json!({ "schema": 1, "group": name, "region": args.to, "voters": voters, "from": from, "dry_run": dry_run,
+            "ended_promises": operator.progress.ended_promises() })
         ),
         (false, true) => say!("group {name} would vote on {new} instead of {old}; nothing was changed"),
         (false, false) => say!("group {name} lives in {}, and votes on {new}", args.to),

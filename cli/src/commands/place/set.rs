@@ -140,6 +140,7 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
     if args.output.json {
         let document = json!({
             "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
+            "ended_promises": progress.ended_promises(),
         });
         say!("{document}");
         return Ok(());
@@ -198,6 +199,7 @@ async fn spread(
         let document = json!({
             "schema": 1, "path": path, "group": group, "survives": args.survive, "voters": voters, "moved": moved,
             "kept": 0, "update_ms": update_ms, "takes": takes, "dry_run": args.dry_run,
+            "ended_promises": operator.progress.ended_promises(),
         });
         say!("{document}");
         return Ok(());

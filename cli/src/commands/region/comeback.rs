@@ -1,4 +1,4 @@
-//! `globalfs region return`: takes back a region that a failover has given up. Its old replicas may hold updates that
+//! `globalfs region return`: takes back what a failover or a recovery has given up. Old replicas may hold updates that
 //! the cluster has lost, so the command lists those, and can save their files, before it deletes the replicas.
 
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use admin::region::comeback::{self, Plan, Report, Update};
 use clap::Args;
 use cluster::config::{Cluster, Region};
 use cluster::error::Result;
+use cluster::text::plain;
 use fs_client::connect::ClientOptions;
 use serde_json::json;
 
@@ -17,12 +18,12 @@ use crate::output::{say, tell};
 
 #[derive(Debug, Args)]
 pub struct ReturnArgs {
-    /// The region that was given up
+    /// The region that was given up, or whose nodes have old replicas
     region: String,
     /// Write the files that only the old replicas have into this directory, new or from an earlier attempt
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
-    /// Let the region return even if some of these files are not saved
+    /// Let the region return even if some of these files, or snapshots, are not saved
     #[arg(long)]
     discard: bool,
     /// Delete the old replicas and let the region return; without this nothing in the cluster changes
@@ -47,6 +48,8 @@ pub async fn run(
     };
     let Report {
         updates,
+        snapshots,
+        settings,
         problems,
         has_returned: returns,
         failure,
@@ -58,6 +61,8 @@ pub async fn run(
             "region": region.name,
             "returned": returns,
             "updates": updates,
+            "snapshots": snapshots,
+            "settings": settings,
             "problems": problems,
             "displaced_groups": admin::roster::displaced_groups(operator.cluster, region),
         });
@@ -65,6 +70,16 @@ pub async fn run(
     } else {
         for problem in problems {
             tell!("globalfs: {problem}");
+        }
+        for snapshot in &snapshots {
+            tell!("only {} has the snapshot {}", region.name, plain(snapshot));
+        }
+        for setting in &settings {
+            tell!(
+                "only {} has this change, which you may want to repeat: {}",
+                region.name,
+                plain(setting)
+            );
         }
         show(operator.cluster, region, &updates, returns);
     }
@@ -106,6 +121,12 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     );
     if !has_returned {
         return tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return");
+    }
+
+    if region.lost.is_none() {
+        return tell!(
+            "the old replicas in {name} are given up; `globalfs group list` shows which groups use those nodes again"
+        );
     }
 
     tell!(

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use admin::group::force::Waivers;
 use admin::operator::Operator;
 use admin::region::failover::{self, Choices, Outcome};
 use clap::Args;
@@ -32,6 +33,9 @@ pub struct FailoverArgs {
     /// Nodes of other regions that do not answer, and whose updates may be lost although they were promised
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     give_up: Vec<String>,
+    /// Go on although a group's backup is further ahead and cannot be loaded
+    #[arg(long)]
+    ignore_backup: bool,
     /// Where the list of lost files is kept [default: failover-REGION.json]
     #[arg(long, value_name = "FILE")]
     list: Option<PathBuf>,
@@ -49,12 +53,19 @@ pub async fn run(
     let choices = Choices {
         rescue_region: args.to.as_deref(),
         substitute: args.substitute.as_deref(),
-        given_up: &args.give_up,
+        waivers: Waivers {
+            given_up: args.give_up.clone(),
+            ignores_backup: args.ignore_backup,
+        },
     };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
     // A *promise* is protection that an operator has asked for, such as copies in certain regions.
     for promise in &plan.suspension.promises {
         tell!("after the failover, {promise}");
+    }
+
+    if let Some(doubt) = &plan.doubt {
+        tell!("globalfs: {doubt}");
     }
 
     if !args.yes {
@@ -64,8 +75,9 @@ pub async fn run(
                 risk::show(&plan.risk, region);
                 tell!(
                     "with --yes: blobs that are still readable in the bucket of {0} are copied to {1}; groups that \
-                     need a failover continue from their best replica elsewhere; the mounts of {0} are unmounted; no \
-                     blob is deleted until `globalfs region return {0}`",
+                     need a failover continue from their best replica elsewhere, or from the backup if that is \
+                     further ahead; the mounts of {0} refuse changes, and no blob is deleted, until `globalfs region \
+                     return {0}`",
                     region.name,
                     plan.rescue_region.name
                 );

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use admin::operator::Operator;
 use admin::region::set::{self, NewBucket, Switched};
 use admin::region::shown;
+use admin::revocation;
 use clap::{ArgGroup, Args};
 use cluster::config::{Access, Cluster, Follow, Region};
 use cluster::error::Result;
@@ -15,8 +16,9 @@ use serde_json::{Value, json};
 use setup::rotation::{self, Rotated};
 
 use crate::args::OutputArgs;
+use crate::commands::identity::report_uninformed;
 use crate::exit::Exit;
-use crate::output::say;
+use crate::output::{say, tell};
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("change").args(["access", "bucket", "bucket_of", "follow", "cloud"])))]
@@ -134,8 +136,15 @@ fn show_rotation(
 async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Access, json: bool) -> Result<Exit> {
     set::access(client, file, region, access).await?;
     let name = &region.name;
+    let mut uninformed = Vec::new();
+    if access == Access::Read {
+        uninformed = revocation::await_regions(client, file).await?;
+    }
     match (json, access) {
-        (true, _) => say!("{}", json!({ "schema": 1, "region": name, "access": access })),
+        (true, _) => say!(
+            "{}",
+            json!({ "schema": 1, "region": name, "access": access, "uninformed": uninformed })
+        ),
         (false, Access::Read) => {
             say!("{name} is a read-only mirror; remount its mounts, so that they need no sessions");
             if file.enrolment.is_some() {
@@ -144,7 +153,7 @@ async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Ac
         }
         (false, Access::Write) => say!("{name} may write; mounts that began read-only must be remounted"),
     }
-    Ok(Exit::Done)
+    Ok(report_uninformed(&uninformed))
 }
 
 async fn set_bucket(
@@ -161,7 +170,7 @@ async fn set_bucket(
     };
     let (bucket, rotated) = prepared.unzip();
     let rotated = rotated.flatten();
-    let exit = rotated.as_ref().map_or(Exit::Done, exit_after);
+    let mut exit = rotated.as_ref().map_or(Exit::Done, exit_after);
 
     let new = NewBucket {
         bucket: bucket.as_deref(),
@@ -174,7 +183,15 @@ async fn set_bucket(
         copied,
         requested,
         fate: old_bucket_fate,
+        is_untraceable,
     } = set::bucket(operator, file, client_options, region, &new).await?;
+    if is_untraceable {
+        tell!(
+            "globalfs: no earlier bucket could be told of the change, so a restore with your saved files would bring \
+             back the state from before it: save them again now, and destroy the old copies"
+        );
+        exit = Exit::Partly;
+    }
     let name = &region.name;
     if args.output.json {
         say!(
@@ -183,6 +200,7 @@ async fn set_bucket(
                 "schema": 1, "region": name, "regions": names, "bucket": bucket, "copied_blobs": copied,
                 "requested_blobs": requested, "lacking": rotated.as_ref().map(|rotated| &rotated.lacking),
                 "regions_with_old_keys": rotated.as_ref().map(|rotated| &rotated.sharing),
+                "ended_promises": operator.progress.ended_promises(),
             })
         );
         return Ok(exit);
@@ -215,7 +233,6 @@ async fn set_bucket(
                 )
             }
         }
-        say!("mounts that are cut off still write to the old bucket: remount them, then repeat this command");
     }
     Ok(exit)
 }

@@ -383,6 +383,9 @@ impl GroupRows {
             keys::UNCOVERED => drop(rows::decode::<copies::Uncovered>(key, value)?),
             keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
             _ if key == keys::suspensions() => drop(rows::decode::<GroupSuspensions>(key, value)?),
+            _ if key == keys::bucket_generations() => {
+                drop(rows::decode::<rows::copies::BucketGenerations>(key, value)?)
+            }
             _ if key == keys::policy() => drop(rows::decode::<copies::Policy>(key, value)?),
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),
             keys::JOURNAL => self.journals.push((SessionId(number(1)?), rows::decode(key, value)?)),

@@ -10,7 +10,7 @@ use crate::execute::namespace::Namespace;
 use crate::rows::store::{BatchStore, Overlay};
 use crate::wire::types::{BlobRef, TimeNs};
 
-/// Applies the next committed records of a group's log, as a replica does.
+/// Applies the next committed records of a group's log, as a replica does. The caller drains the changes of `order`.
 pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
     let mut overlay = Overlay::new(&*store)?;
     let mut namespace = Namespace::open(order.group(), &mut overlay)?;
@@ -20,7 +20,6 @@ pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Rec
             return Err(error.clone());
         }
     }
-    order.drain_changes();
     let writes = overlay.into_writes();
     store.write(writes)
 }

@@ -92,6 +92,15 @@ pub(crate) fn policy(store: &dyn Store) -> Result<Option<Policy>, Error> {
     rows::read(store, &keys::policy())
 }
 
+/// For each region that has got another bucket, the [generation](crate::wire::types::BlobId::bucket_generation) that
+/// its last change has begun.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketGenerations(pub std::collections::BTreeMap<u16, u8>);
+
+pub(crate) fn bucket_generations(store: &dyn Store) -> Result<BucketGenerations, Error> {
+    Ok(rows::read(store, &keys::bucket_generations())?.unwrap_or_default())
+}
+
 pub(crate) fn suspensions(store: &dyn Store) -> Result<GroupSuspensions, Error> {
     Ok(rows::read(store, &keys::suspensions())?.unwrap_or_default())
 }

@@ -36,6 +36,7 @@
 //! | 1f | contested | | [`Contested`](crate::rows::Contested) |
 //! | 20 | data policy | | [`Policy`](crate::wire::copies::Policy) |
 //! | 20 01 | suspensions | | [`GroupSuspensions`](crate::wire::suspension::GroupSuspensions) |
+//! | 20 02 | bucket generations | | [`BucketGenerations`](crate::rows::copies::BucketGenerations) |
 //! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::rows::copies::BlobCopies) |
 //! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::wire::copies::PendingCopy) |
 //! | 23 | backlog | target, origin | [`Backlog`](crate::wire::copies::Backlog) |
@@ -196,6 +197,10 @@ pub(crate) fn source(name: &str) -> Vec<u8> {
 
 pub(crate) fn suspensions() -> Vec<u8> {
     vec![0x20, 0x01]
+}
+
+pub(crate) fn bucket_generations() -> Vec<u8> {
+    vec![0x20, 0x02]
 }
 
 pub(crate) fn uncovered(entry: &Uncovered) -> Vec<u8> {

@@ -227,10 +227,32 @@ pub struct Claim {
 pub struct CopyReport {
     /// The task's blob.
     pub blob: BlobId,
-    /// The task's number.
+    /// The task's number, with a [bucket generation](BlobId::bucket_generation) in its top byte.
     pub number: u64,
     /// Why there is no copy; `None` if the target has it durably.
     pub failure: Option<String>,
+}
+
+impl CopyReport {
+    /// The low bits of `number`, which hold the task's.
+    const TASK_BITS: u32 = 56;
+
+    /// This report, from a sender that knew of this bucket generation before it made the copy.
+    #[must_use]
+    pub fn in_bucket_generation(self, generation: u8) -> CopyReport {
+        CopyReport {
+            number: self.task_number() | u64::from(generation) << CopyReport::TASK_BITS,
+            ..self
+        }
+    }
+
+    pub(crate) fn task_number(&self) -> u64 {
+        self.number & ((1 << CopyReport::TASK_BITS) - 1)
+    }
+
+    pub(crate) fn bucket_generation(&self) -> u8 {
+        (self.number >> CopyReport::TASK_BITS) as u8
+    }
 }
 
 /// A group's policy and what it lacks.
@@ -301,8 +323,15 @@ pub enum PolicyChange {
     /// Records the state of a source, which says whether its slices are to be copied.
     Source(SourceChange),
     /// This region has got another bucket. The copies that replicators have claimed for it may have gone to the old
-    /// one.
+    /// one. Only in logs of level 8.
     BucketReplaced(u16),
+    /// A region has got another bucket. From now on its new blobs and copies count only if they name that.
+    NewBucket {
+        /// The region.
+        region: u16,
+        /// The [bucket generation](BlobId::bucket_generation) that the change has begun.
+        generation: u8,
+    },
 }
 
 /// The pending copies of one direction.

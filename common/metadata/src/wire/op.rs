@@ -21,10 +21,10 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
-    ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, ENFORCEMENT_LEVEL, HISTORY_LEVEL,
-    IMPORT_LEVEL, IMPORT_RECORDS_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL,
-    PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL,
-    WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    ACCESS_LEVEL, ATIME_LEVEL, BUCKET_GENERATION_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL,
+    ENFORCEMENT_LEVEL, HISTORY_LEVEL, IMPORT_LEVEL, IMPORT_RECORDS_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL,
+    NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL,
+    TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -709,6 +709,10 @@ impl FsOp {
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
+            FsOp::Policy {
+                change: PolicyChange::NewBucket { .. },
+                ..
+            } => BUCKET_GENERATION_LEVEL,
             FsOp::Policy { .. } => ENFORCEMENT_LEVEL,
             FsOp::RewriteMany { .. } => LOG_FIRST_LEVEL,
             FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,

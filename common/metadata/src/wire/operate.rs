@@ -3,6 +3,8 @@
 //!
 //! A *level* is a group's feature version. An *incarnation* distinguishes a replica from earlier ones on the same node.
 
+use std::collections::BTreeSet;
+
 use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
 use serde::{Deserialize, Serialize};
@@ -133,7 +135,8 @@ pub enum Operation {
         /// The change to make.
         change: MemberChange,
     },
-    /// As [`Operation::Unhost`], also for a replica that a failover has left behind.
+    /// Gives up the entries that a force has dropped and this node's replica has kept. A member then takes a state
+    /// transfer, and any other replica ends as with [`Operation::Unhost`].
     Discard {
         /// The group.
         group: GroupId,
@@ -148,6 +151,49 @@ pub enum Operation {
         /// The level.
         level: Level,
     },
+    /// The node's replica loads its group's backup, if that is further ahead. The request is repeated while the answer
+    /// is [`Operated::CatchingUp`]. Only for nodes that support level 9.
+    CatchUp {
+        /// The group.
+        group: GroupId,
+    },
+    /// Asks what the log of the node's replica has after an entry. Only for nodes that support level 9.
+    Dropped {
+        /// The group.
+        group: GroupId,
+        /// The last entry that the group has kept through a force.
+        after: LogIndex,
+    },
+}
+
+/// The result of [`Operation::CatchUp`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaughtUp {
+    /// The number of log entries that the replica has gained.
+    pub gained_entries: u64,
+    /// The regions whose buckets could not be listed.
+    pub unlisted: Vec<String>,
+}
+
+/// What the log entries that a force has dropped were to change. An entry may have been refused when it executed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dropped {
+    /// The log still has all of the entries.
+    pub is_complete: bool,
+    /// Some change files, names or attributes.
+    pub changes_files: bool,
+    /// The names of the snapshots that they create.
+    pub snapshots: BTreeSet<String>,
+    /// Their changes of rights and settings, in words.
+    pub settings: BTreeSet<String>,
+}
+
+impl Dropped {
+    /// Whether the entries are known to be only the cluster's own housekeeping.
+    #[must_use]
+    pub fn is_housekeeping(&self) -> bool {
+        self.is_complete && !self.changes_files && self.snapshots.is_empty() && self.settings.is_empty()
+    }
 }
 
 /// A place in a group's two lists of garbage.
@@ -185,6 +231,8 @@ impl Operation {
             | Operation::Skip { group, .. }
             | Operation::Leftovers { group, .. }
             | Operation::ForceLevel { group, .. }
+            | Operation::CatchUp { group }
+            | Operation::Dropped { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
             Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,
         }
@@ -213,6 +261,12 @@ pub enum Operated {
     Purged,
     /// The number of a round of probes. The node's status will report on the buckets with this round, or a later one.
     Probing(u64),
+    /// The replica is loading the backup.
+    CatchingUp,
+    /// The replica has all that the backup has.
+    CaughtUp(CaughtUp),
+    /// To [`Operation::Dropped`].
+    Dropped(Box<Dropped>),
 }
 
 /// Why nothing was done.

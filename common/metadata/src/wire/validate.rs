@@ -163,7 +163,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             ..
         } => (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed),
         FsOp::Policy {
-            change: PolicyChange::BucketReplaced(_),
+            change: PolicyChange::BucketReplaced(_) | PolicyChange::NewBucket { .. },
             ..
         } => Ok(()),
         FsOp::Policy {

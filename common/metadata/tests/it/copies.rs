@@ -847,3 +847,67 @@ fn suspension_gives_a_new_group_no_policy() {
     world.suspend(world.suspensions(), &[(0, Some(2))]).unwrap();
     assert_eq!(world.status(HERE).policy, None);
 }
+
+fn give_new_bucket(world: &mut World, region: u16, generation: u8) {
+    let change = PolicyChange::NewBucket { region, generation };
+    world.cluster.submit(S, &FsOp::Policy { home: HERE, change }).unwrap();
+}
+
+fn write_in_generation(world: &mut World, origin: u16, generation: u8) -> Result<Done, OpError> {
+    world.blobs += 1;
+    let id = BlobId::new(origin, 5, BlobId::first_counter_in(generation) + world.blobs);
+    let change = Change::Blob {
+        offset: 0,
+        len: 10,
+        source: BlobRange::from(BlobRef::new(id, BLOB_BYTES, 1)),
+        fresh: true,
+    };
+    world.cluster.write(S, world.files[0], vec![change])
+}
+
+#[test]
+fn blob_from_before_its_regions_new_bucket_is_refused() {
+    let mut world = World::new();
+    give_new_bucket(&mut world, 0, 2);
+    // An outdated repetition must not lower the fence.
+    give_new_bucket(&mut world, 0, 1);
+
+    assert!(matches!(write_in_generation(&mut world, 0, 1), Err(OpError::Stale(_))));
+    write_in_generation(&mut world, 0, 2).unwrap();
+    write_in_generation(&mut world, 1, 0).unwrap();
+
+    // A writer that waits for a copy in region 0 has put that into the old bucket.
+    let policy = InodePolicy {
+        regions: vec![0, 1],
+        sync: 1,
+    };
+    let node = world.files[0];
+    let protection = FsOp::SetInodeData { node, policy, from: 0 };
+    world.cluster.submit(S, &protection).unwrap();
+    assert!(matches!(write_in_generation(&mut world, 1, 0), Err(OpError::Stale(_))));
+    write_in_generation(&mut world, 1, 2).unwrap();
+}
+
+#[test]
+fn copy_counts_only_if_its_report_names_the_new_bucket() {
+    for (generation, counts) in [(0, false), (1, true)] {
+        let mut world = World::new();
+        world.set(HERE, &[EAST.target]);
+        let blob = world.write(0, EAST.origin, (0, 10));
+        give_new_bucket(&mut world, EAST.target, 1);
+
+        let report = CopyReport {
+            blob,
+            number: world.claim(HERE, EAST, 1)[0].number,
+            failure: None,
+        };
+        let op = FsOp::Replicate {
+            home: HERE,
+            direction: EAST,
+            reports: vec![report.in_bucket_generation(generation)],
+            claim: None,
+        };
+        world.cluster.submit(S, &op).unwrap();
+        assert_eq!(world.places(HERE, blob).stored.contains(&EAST.target), counts);
+    }
+}

@@ -1414,6 +1414,38 @@ fn enforcement_formats() -> Vec<u8> {
     postcard::to_vec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
 }
 
+/// What a force and a change of bucket send.
+fn history_formats() -> Vec<u8> {
+    use metadata::wire::copies::PolicyChange;
+    use metadata::wire::operate::{CaughtUp, Dropped};
+    let group = GroupId(1);
+    let new_bucket = PolicyChange::NewBucket {
+        region: 2,
+        generation: 3,
+    };
+    let report = CopyReport {
+        blob: BlobId::new(1, 2, BlobId::first_counter_in(3)),
+        number: 300,
+        failure: None,
+    };
+    let after = LogIndex(300);
+    let operations = [Operation::CatchUp { group }, Operation::Dropped { group, after }];
+    let answers = [
+        Operated::CatchingUp,
+        Operated::CaughtUp(CaughtUp {
+            gained_entries: 300,
+            unlisted: vec!["us".into()],
+        }),
+        Operated::Dropped(Box::new(Dropped {
+            is_complete: true,
+            changes_files: false,
+            snapshots: ["daily".into()].into(),
+            settings: ["quota".into()].into(),
+        })),
+    ];
+    postcard::to_vec(&(new_bucket, report.in_bucket_generation(3), operations, answers)).unwrap()
+}
+
 /// The updates, reads and answers of imports, and the hashes that are stored or compared.
 fn import_formats() -> Vec<Bytes> {
     let tag = Tag::new("etag", Some("id")).unwrap();
@@ -1800,6 +1832,7 @@ fn golden() -> String {
     for bytes in import_formats() {
         writeln!(text, "import {}", hex(&bytes)).unwrap();
     }
+    writeln!(text, "histories {}", hex(&history_formats())).unwrap();
     text
 }
 

@@ -398,7 +398,11 @@ impl Writes<'_> {
                         .places(home, part.iter().map(|blob| blob.id).collect())
                         .await?;
                     let tasks = pending_tasks(part, places, Region(target));
-                    fs.writes().report(home, tasks, Region(target)).await?;
+                    // This client has named the blobs before it copied them.
+                    let generation = part.iter().map(|blob| blob.id.bucket_generation()).min();
+                    fs.writes()
+                        .report(home, tasks, Region(target), generation.unwrap_or_default())
+                        .await?;
                 }
                 Ok::<(), Error>(())
             });
@@ -434,6 +438,7 @@ impl Writes<'_> {
                     .map(|(blob, _)| blob.clone()),
             );
             let tasks = pending_tasks(part, places, target);
+            let generation = store.bucket_generation();
             // `false`: copy without first looking whether the target has the blob.
             let copy = |blob: BlobRef| async move { store.copy(&blob, target, false).await };
             stream::iter(missing)
@@ -442,20 +447,23 @@ impl Writes<'_> {
                 .try_collect::<()>()
                 .await?;
             crate::waiting::note_progress();
-            self.report(home, tasks, target).await?;
+            self.report(home, tasks, target, generation).await?;
         }
         Ok(true)
     }
 
     /// Tells the group that these pending copies, each given with the number of its task, are in the region `target`.
-    async fn report(self, home: GroupId, done: Vec<(BlobRef, u64)>, target: Region) -> Result<()> {
+    /// `generation` is the bucket generation that this client knew of before it made them.
+    async fn report(self, home: GroupId, done: Vec<(BlobRef, u64)>, target: Region, generation: u8) -> Result<()> {
         let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
         for (blob, number) in done {
-            by_origin.entry(blob.id.origin).or_default().push(CopyReport {
+            let report = CopyReport {
                 blob: blob.id,
                 number,
                 failure: None,
-            });
+            };
+            let reports = by_origin.entry(blob.id.origin).or_default();
+            reports.push(report.in_bucket_generation(generation));
         }
         for (origin, reports) in by_origin {
             let direction = Direction {

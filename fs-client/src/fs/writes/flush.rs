@@ -59,7 +59,8 @@ enum CommitOutcome {
     Done,
     /// The bytes do not fit inline.
     NotInline,
-    /// A blob was garbage-collected before the command arrived, as can happen to a command that is repeated much later.
+    /// A blob was garbage-collected before the command arrived, or its bucket was replaced. Both can happen to a command
+    /// that is repeated much later.
     BlobGone(BlobId),
 }
 
@@ -509,8 +510,17 @@ impl<'a> Writes<'a> {
             let Data::Blob(range) = segment.data.clone() else {
                 continue;
             };
-            if range.blob.id.writer != gone.writer || range.blob.id.sequence > gone.sequence {
+            let store = self.fs.blobs.as_ref().map(|blobs| &blobs.store);
+            let newer_store = store.filter(|store| range.blob.id.bucket_generation() < store.bucket_generation());
+            if range.blob.id.writer != gone.writer || (range.blob.id.sequence > gone.sequence && newer_store.is_none())
+            {
                 continue;
+            }
+            // A cache may have the blob if this fails, and the read reports it otherwise.
+            if let Some(store) = newer_store
+                && let Err(error) = store.carry_over(&range.blob).await
+            {
+                tracing::warn!(blob = %range.blob.id, %error, "cannot fetch a new blob from its region's former bucket");
             }
             let bytes = match self.fs.reads().blob_bytes(&range, segment.len).await {
                 Ok(bytes) => bytes,

@@ -113,7 +113,11 @@ impl<T: Ticket> ReplicaCore<T> {
         if now < self.ask_copy_at {
             return;
         }
+        // This is the replica's next deadline, so it must advance even if nothing is sent.
         self.ask_copy_at = now.after_ms(ASK_COPY_PAUSE_MS);
+        if self.keeps_old_state() {
+            return;
+        }
         let status = self.ordering.status();
         let message = Message::AskCopy {
             incarnation: status.incarnation,

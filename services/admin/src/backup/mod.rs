@@ -7,6 +7,7 @@
 //! The backup is on when the global group has a record of its progress, and the topology has the id of its key. It is
 //! switched on only after the operator has confirmed that the key is saved, and only if all nodes have the key.
 
+mod as_replica;
 mod blobs;
 mod freshness;
 mod imports;
@@ -38,6 +39,7 @@ use metadata::wire::history::CatalogChange;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+pub use as_replica::state_beyond;
 pub use rebuild::{Findings, GroupFindings, Plan};
 pub use restore::{Restored, restore, verify, verify_beside};
 pub use sources::newest_topology;
@@ -104,10 +106,17 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
 
 /// After a region has moved: leaves the record that leads a restore from its old bucket to the new one. Then waits
 /// until the new bucket has a checkpoint of each group that writes to it.
-pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &BucketConfig, progress: &Progress) -> Result {
+/// Returns the buckets that could not be told of the change.
+pub(crate) async fn follow_move(
+    client: &Client,
+    file: &Cluster,
+    bucket: &BucketConfig,
+    progress: &Progress,
+) -> Result<Vec<BucketConfig>> {
     let topology = topology::fetch(client).await?;
+    let mut untold = Vec::new();
     if topology.backup_key.is_none() {
-        return Ok(());
+        return Ok(untold);
     }
     // The nodes write the record too, so this machine needs no key file.
     for (failed, why) in records::write(&file.clone().with_topology(&topology), &topology)
@@ -120,6 +129,7 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
             failed.url,
             why.message()
         ));
+        untold.push(failed);
     }
     progress.step("waiting for the backup to reach the new bucket".to_owned());
     let (mut known, mut changed) = (0, Instant::now());
@@ -131,7 +141,7 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
             .map(|name| name.group)
             .collect();
         if objects.iter().all(|name| whole.contains(&name.group)) {
-            return Ok(());
+            return Ok(untold);
         }
 
         // New parts of checkpoints count as progress and restart the timeout. New log segments do not.

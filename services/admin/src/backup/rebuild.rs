@@ -179,11 +179,11 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     }
     states.insert(GroupId::GLOBAL, global.clone());
 
-    // Derive the new cluster. Its restore number is above that of every restore that was ever begun.
+    // Derive the new cluster. Its restore number is the next in the series of all claims.
     let voters = replayed.iter().filter_map(|(id, Replayed { order, .. })| {
         Some((*id, order.membership()?.voters().map(|voter| voter.replica).collect()))
     });
-    let number = sources.restore_begun.checked_add(1).ok_or_else(|| {
+    let number = sources.last_number.max(old.epoch).checked_add(1).ok_or_else(|| {
         let problem = format!(
             "a bucket has an object of restore number {}, which no restore has written: delete it",
             u64::MAX
@@ -214,7 +214,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
             .clone()
             .sealed_with(topology.backup_key.as_deref().unwrap_or_default())?;
     }
-    topology.epoch += 1;
+    topology.epoch = number.max(topology.epoch + 1);
     // The file may have further groups.
     for group in cluster.groups.iter().filter(|group| lost.group(&group.name).is_err()) {
         let mut state = scratch.state(group.id).map_err(scratch_failure)?;

@@ -158,6 +158,7 @@ fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut Or
             metadata::Error::StoreFailed(_) => scratch_failure(error),
             error => failure(&error),
         })?;
+        state.store_order(order).map_err(scratch_failure)?;
         counter.advance(records.len() as u64);
     }
     let digest = stored_digest(state).map_err(scratch_failure)?;

@@ -6,8 +6,8 @@
 //! nodes learn of the restore. Until then they refuse to start, and the backup is untouched, so it can be repeated.
 //!
 //! The lost cluster must really have stopped. A restore refuses to go on if a node answers, or if new objects of the
-//! backup still arrive. Restores are numbered, and each *claims* its number in the buckets, so that only one of several
-//! concurrent restores succeeds.
+//! backup still arrive. It [claims](crate::claim) its number in the buckets, and fails if any command claims a later
+//! one before it has finished.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use cluster::config::{Cluster, Group, KEY_FILE, Region, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use datastore::{Bucket, Series};
+use datastore::Bucket;
 use fs_client::connect::{self, ClientOptions};
 use health::status;
 use maintenance::backup::archive::{Archive, bucket_failure};
@@ -34,6 +34,7 @@ use net::{CertificateStatus, Role};
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
 use super::{STATUS_TIMEOUT, freshness, predecessor};
+use crate::claim::Claim;
 use crate::{config_file, identity, init, roster};
 
 /// A finished restore.
@@ -100,6 +101,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         };
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
+
+    progress.confirm(doubt_about_moves(&rebuilt)).await?;
 
     // Nodes that cannot be reached from here may still write their backup.
     let Rebuilt {
@@ -194,6 +197,18 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     })
 }
 
+/// A change of bucket leaves a record in all buckets that answer. If the cluster had only one, and has left it while that
+/// was down, the old bucket looks exactly as after the loss of all nodes. Only the operator knows when that was.
+fn doubt_about_moves(Rebuilt { sources, findings, .. }: &Rebuilt) -> Option<String> {
+    let [only] = &sources.listed[..] else { return None };
+    Some(format!(
+        "the backup in {} ends at {}. If the cluster was lost later than that, it may have got another bucket with \
+         --force: restore from that one instead",
+        only.config.url,
+        findings.time.as_deref()?
+    ))
+}
+
 /// Names the groups that a failover has taken from a region which is now in use again. Only a planner moves them back.
 fn warn_of_displaced_groups(lost: &Cluster, restored: &Cluster, progress: &Progress) {
     for region in &lost.regions {
@@ -212,12 +227,12 @@ fn warn_of_displaced_groups(lost: &Cluster, restored: &Cluster, progress: &Progr
 
 /// Claims restore `number` in each bucket. All restores claim the buckets in the same order, so one of them gets all.
 async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Result {
-    let claimant = format!("{:032x}", rand::random::<u128>());
+    let claimant = Claim::of_command("backup restore".into()).encode()?;
     for (region, source) in rebuild::buckets(cluster, sources) {
         if !source
             .archive
             .bucket()
-            .claim(Series::Restores, number, &claimant)
+            .claim(number, &claimant)
             .await
             .map_err(bucket_failure)?
         {
@@ -236,13 +251,7 @@ async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64)
             .stamp_id(&owner)
             .await
             .map_err(|error| overtaken(region, &error.to_string()))?;
-        if archive
-            .bucket()
-            .last_claim(Series::Restores)
-            .await
-            .map_err(bucket_failure)?
-            > number
-        {
+        if archive.bucket().last_claim().await.map_err(bucket_failure)? > number {
             return Err(overtaken(region, "it has begun after this one"));
         }
     }
@@ -251,7 +260,8 @@ async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64)
 
 fn overtaken(region: &str, sign: &str) -> Failure {
     let problem = format!(
-        "another restore may have taken the bucket of {region} ({sign}): use that one, or repeat this one alone"
+        "another restore, or a command of the old cluster, may have taken the bucket of {region} ({sign}): use that \
+         cluster, or repeat this restore alone"
     );
     Failure::new(ErrorKind::Conflict, problem)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Place, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
-use datastore::{BucketConfig, Keyring, Series};
+use datastore::{Bucket, BucketConfig, Keyring};
 use futures::future::join_all;
 use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure, list, list_objects};
 use maintenance::backup::names::{self, Name};
@@ -36,6 +36,13 @@ pub(super) struct Source {
     names: BTreeSet<Name>,
 }
 
+/// The objects of one group in a region's bucket.
+pub(super) struct Listing {
+    pub region: Region,
+    pub bucket: Bucket,
+    pub names: BTreeSet<Name>,
+}
+
 /// What the buckets held at one time.
 pub(super) struct Sources {
     pub keys: Keyring,
@@ -46,8 +53,8 @@ pub(super) struct Sources {
     /// The number of the latest restore that was completed. Restores count from one, and are part of the objects'
     /// names.
     pub restore: u64,
-    /// The latest restore that was begun.
-    pub restore_begun: u64,
+    /// The highest number that a restore has used, or that any command has claimed.
+    pub last_number: u64,
 }
 
 /// The newest topology in the records of the buckets to which a file leads.
@@ -102,13 +109,37 @@ impl Sources {
             unreachable,
             listed_at: Instant::now(),
             restore: 0,
-            restore_begun: 0,
+            last_number: 0,
         };
         sources.add(sources.untried(file.regions.iter())).await;
         while let Some(record) = sources.newest_record().cloned()
             && sources.follow(file, &record.topology).await?
         {}
         Ok(sources)
+    }
+
+    /// The objects of one group, which the caller has listed, in the backup of a running cluster.
+    pub fn from_listings(cluster: &Cluster, keys: Keyring, listings: Vec<Listing>) -> Sources {
+        let mut listed = Vec::new();
+        for Listing { region, bucket, names } in listings {
+            listed.push(Source {
+                place: place_of(&region.bucket),
+                region: region.name,
+                config: region.bucket,
+                archive: Archive::new(bucket, keys.clone()),
+                record: Ok(None),
+                names,
+            });
+        }
+        let restore = cluster.volume.restored.unwrap_or_default();
+        Sources {
+            keys,
+            listed,
+            unreachable: BTreeMap::new(),
+            listed_at: Instant::now(),
+            restore,
+            last_number: restore,
+        }
     }
 
     /// Lists the buckets of a topology that have not been tried yet. Returns false if there are none.
@@ -153,7 +184,7 @@ impl Sources {
     async fn add(&mut self, regions: Vec<&Region>) {
         let read = async |region: &Region| {
             let (bucket, listing) = list(&region.bucket).await?;
-            let claimed = bucket.last_claim(Series::Restores).await.map_err(bucket_failure)?;
+            let claimed = bucket.last_claim().await.map_err(bucket_failure)?;
             let archive = Archive::new(bucket, self.keys.clone());
             let has_record = listing.iter().any(|name| name == names::BUCKET_RECORD);
             let record = if has_record { archive.record().await } else { Ok(None) };
@@ -164,7 +195,7 @@ impl Sources {
             let (place, config, region) = (place_of(&region.bucket), region.bucket.clone(), region.name.clone());
             match found {
                 Ok((archive, listing, record, claimed)) => {
-                    self.restore_begun = self.restore_begun.max(claimed);
+                    self.last_number = self.last_number.max(claimed);
                     let names = listing.iter().filter_map(|name| self.note(name)).collect();
                     self.listed.push(Source {
                         region,
@@ -181,7 +212,7 @@ impl Sources {
         self.listed_at = Instant::now();
     }
 
-    /// Parses an object's name, and raises `restore` and `restore_begun` to what the name proves.
+    /// Parses an object's name, and raises `restore` and `last_number` to what the name proves.
     fn note(&mut self, name: &str) -> Option<Name> {
         let (object, completed) = (Name::parse(name), names::restore_number(name).unwrap_or_default());
         // Only running nodes write segments. `backup off` may have deleted the object that completed their restore.
@@ -189,8 +220,8 @@ impl Sources {
             .filter(|name| name.entries().is_some())
             .map_or(0, |name| name.lineage.restore);
         self.restore = self.restore.max(completed).max(running);
-        self.restore_begun = self
-            .restore_begun
+        self.last_number = self
+            .last_number
             .max(completed)
             .max(object.map_or(0, |name| name.lineage.restore));
         object

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Loss;
 use cluster::progress::Progress;
 use fs_client::connect::members::Members;
 use fs_client::fs::Located;
@@ -404,10 +405,9 @@ async fn set_groups(
         let lost = Vec::from_iter(old.iter().copied().filter(|region| !new.contains(region)));
         if !lost.is_empty() {
             let regions = region_names(cluster, &lost).join(", ");
-            progress.warn(format!(
-                "this ends the promise that all files of group {} have copies in {regions}",
-                group.name
-            ));
+            let subject = format!("group {}", group.name);
+            let text = format!("this ends the promise that all files of {subject} have copies in {regions}");
+            progress.announce(&Loss::of_promise(subject, text));
         }
 
         // Every group has the root's policy anyway.

@@ -114,7 +114,7 @@ async fn group_without_primary<'a>(operator: &Operator<'a>) -> Option<&'a Group>
             .cluster
             .groups
             .iter()
-            .find(|group| primary_of(group.id, statuses.clone()).is_none())?;
+            .find(|group| primary_of(group.id, &statuses).is_none())?;
         if Instant::now() >= until {
             return Some(down);
         }
@@ -309,7 +309,7 @@ async fn await_commands(operator: &Operator<'_>) -> Result<Vec<(GroupId, String)
             .map(|replica| GroupId(replica.group));
         maintenance::collect::check_known(operator.cluster, hosted)?;
 
-        let primary = |group: &Group| Some((group.id, primary_of(group.id, statuses.clone())?));
+        let primary = |group: &Group| Some((group.id, primary_of(group.id, &statuses)?));
         if let Some(primaries) = operator.cluster.groups.iter().map(primary).collect::<Option<Vec<_>>>() {
             let unfinished = primaries.iter().flat_map(|(_, primary)| &primary.status.unfinished);
             let locking = BTreeSet::from_iter(unfinished.filter(|one| one.locks_keys).map(|one| one.command.clone()));

@@ -1,5 +1,6 @@
 //! Lists, creates, changes and rescues groups.
 
+pub mod force;
 pub mod founding;
 pub mod list;
 pub mod membership;

@@ -1,51 +1,58 @@
-//! Restarts a group from one surviving replica, losing the updates that did not reach it.
+//! `group recover`: a failover of fewer servers, which gives up the silent members of one group.
 //!
 //! This is for a group that has lost its quorum for good. `plan` changes nothing: it chooses the members to keep,
-//! describes what may be lost, and refuses a group that has a primary. `force` then makes the *survivor* the only
-//! voter, without consensus. The kept members follow it, and those that were voters vote again once they have caught
-//! up. An *incarnation* distinguishes a replica from earlier ones on the same node.
-//!
-//! The other voters may only be cut off, or may boot later. Like a failover, `run` therefore claims an epoch first, and
-//! leaves marks in the buckets at which those voters stop.
+//! describes what may be lost, and refuses a group that has a primary. `run` then [forces](super::force) the group. An
+//! *incarnation* distinguishes a replica from earlier ones on the same node.
 
 use std::time::Duration;
 
-use cluster::config::{Group, Node};
+use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::client_failure;
-use maintenance::succession::{self, Recovered};
-use metadata::wire::operate::{Operated, Operation, Refusal};
-use metadata::wire::protocol::Reply;
-use multicast::ForceRefused;
-use multicast::ids::{Incarnation, LogIndex, ReplicaId};
+use fs_client::connect::topology;
+use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
+use super::force::{self, Force, Waivers, log_end};
 use crate::claim::{self, Claim, Replica};
 use crate::operator::{Operator, primary_of};
+use crate::roster;
 
-/// A replica that has heard from its primary within this many ms still has one.
-pub const SILENCE_MIN_MS: u64 = 1000;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// `global` may be the next group that is to be recovered.
+const ROSTER_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A recovery that was checked and not carried out yet. [`run`] carries it out.
 pub struct Recovery<'a> {
-    /// The replica from which the group continues.
-    pub survivor: GroupStatus,
-    /// The members that will follow it.
-    pub keep: Vec<&'a Node>,
+    /// How the group continues.
+    pub force: Force<'a>,
     /// A description of the possible losses.
     pub warning: String,
 }
 
+/// The result of a recovery.
+pub struct Outcome {
+    /// The last log entry that the group has kept.
+    pub last_index: u64,
+    /// The number of log entries that the survivor has taken from the backup.
+    pub from_backup: u64,
+    /// The names of the voters that were given up, if no bucket has recorded that yet.
+    pub unfenced: Vec<String>,
+}
+
 /// Plans the recovery of a group without a primary. If no members are `named`, it keeps those that answer.
-pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named: &[String]) -> Result<Recovery<'a>> {
+pub async fn plan<'a>(
+    operator: &Operator<'a>,
+    group: &'a Group,
+    from: &'a Node,
+    named: &[String],
+) -> Result<Recovery<'a>> {
     let statuses = complete_statuses(operator, group).await?;
     let survivor = survivor(group, from, &statuses)?;
     let keep = keep(operator, named, group, from, &survivor, &statuses)?;
     let mut warning = warning(operator, group, from, &survivor, &keep, &statuses);
-    if primary_of(group.id, statuses).is_some() {
+    if primary_of(group.id, &statuses).is_some() {
         let problem = format!(
             "group {} has a primary and needs no recovery. Replace lost voters with `globalfs group replace`; nothing \
              was changed",
@@ -53,34 +60,30 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    if claim::reachable_buckets(operator.cluster).await.is_empty() {
-        warning +=
-            "\nNo bucket answers. Another recovery may therefore be under way, and nothing will stop those voters.";
+    if let Some(doubt) = claim::doubt(operator.cluster).await {
+        warning += &format!("\nAlso, {doubt}.");
     }
-    Ok(Recovery {
+    let force = Force {
+        group,
+        from,
         survivor,
         keep,
-        warning,
-    })
+    };
+    Ok(Recovery { force, warning })
 }
 
-/// Carries out a recovery. Returns the names of the voters that it has given up and could not fence. `given_up` names
-/// the nodes whose own failover or recovery the operator overrules.
-pub async fn run(
-    operator: &Operator<'_>,
-    group: &Group,
-    from: &Node,
-    recovery: &Recovery<'_>,
-    given_up: &[String],
-) -> Result<Vec<String>> {
-    let Recovery { survivor, keep, .. } = recovery;
-    let winners = Vec::from_iter(keep.iter().copied().chain([from]));
-    let mut claim = Claim {
-        command: format!("group recover {}", group.name),
-        winners: winners.iter().map(|node| node.name.clone()).collect(),
-        survivors: [replica(from, survivor)].into(),
-        ..Claim::default()
-    };
+/// Carries out a recovery.
+pub async fn run(operator: &Operator<'_>, recovery: &Recovery<'_>, waivers: &Waivers) -> Result<Outcome> {
+    let mut forces = [recovery.force.clone()];
+    let Force {
+        group,
+        from,
+        survivor,
+        keep,
+    } = &recovery.force;
+    let winners = Vec::from_iter(keep.iter().chain([from]));
+    let mut claim = Claim::of_command(format!("group recover {}", group.name));
+    claim.winners.extend(winners.iter().map(|node| node.name.clone()));
     let mut lost_voters = Vec::new();
     for member in &survivor.members {
         if winners.iter().any(|node| node.id.0 == member.node) {
@@ -92,95 +95,58 @@ pub async fn run(
             incarnation: member.incarnation.clone(),
         });
         if member.role == MembershipRole::Voter {
-            lost_voters.push(ReplicaId(member.node));
+            lost_voters.push(operator.name(ReplicaId(member.node)));
         }
     }
-    let epoch = claim::next_epoch(operator, &claim, given_up).await?;
 
-    // The marks follow the force, which a group that lives refuses. They would stop its voters for good.
-    request_force(operator, group, from, survivor, keep).await?;
-    let mut is_fenced = false;
-    if let Some(epoch) = epoch {
-        let mark = Recovered {
-            group: group.id,
-            epoch,
-            before_fork: LogIndex(survivor.committed_index),
-        };
-        is_fenced = succession::mark_recovered(operator.cluster, &lost_voters, mark).await;
+    let prepared = force::prepare(operator, &mut forces, Some(claim), waivers).await?;
+    let [force] = forces;
+    let is_marked = force::carry_out(operator, &force).await?;
+    if let Some(epoch) = prepared.epoch
+        && group.id == GroupId::GLOBAL
+        && let Err(failure) = raise_epoch(operator, epoch).await
+    {
+        operator.progress.warn(format!(
+            "machines that know a later topology than {} may keep that until they restart: {}",
+            from.name,
+            failure.message()
+        ));
     }
-    await_primary(operator, group, from).await?;
 
-    if is_fenced {
-        return Ok(Vec::new());
+    if let Some(home) = roster::home_region(operator.cluster, group, survivor)
+        && home != from.region
+        && !matches!(
+            timeout(
+                ROSTER_TIMEOUT,
+                roster::request_move_back(operator.client, operator.cluster, group, home)
+            )
+            .await,
+            Ok(Ok(()))
+        )
+    {
+        operator.progress.warn(format!(
+            "group global does not answer, so group {0} stays in {1} until its old voter is back, or until \
+             `globalfs group move {0} --to {home}`",
+            group.name, from.region
+        ));
     }
-    Ok(lost_voters.into_iter().map(|voter| operator.name(voter)).collect())
+
+    Ok(Outcome {
+        last_index: force.survivor.last_index,
+        from_backup: prepared.from_backup.into_values().sum(),
+        unfenced: if is_marked { Vec::new() } else { lost_voters },
+    })
 }
 
-/// A node's replica, as claims name it.
-pub(crate) fn replica(node: &Node, status: &GroupStatus) -> Replica {
-    Replica {
-        group: status.group,
-        node: node.id.0,
-        incarnation: status.incarnation.clone(),
-    }
-}
-
-/// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
-pub(crate) async fn force(
-    operator: &Operator<'_>,
-    group: &Group,
-    from: &Node,
-    survivor: &GroupStatus,
-    keep: &[&Node],
-) -> Result {
-    request_force(operator, group, from, survivor, keep).await?;
-    await_primary(operator, group, from).await
-}
-
-async fn request_force(
-    operator: &Operator<'_>,
-    group: &Group,
-    from: &Node,
-    survivor: &GroupStatus,
-    keep: &[&Node],
-) -> Result {
-    let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
-    let incarnation = incarnation
-        .map_err(|_| Failure::new(ErrorKind::Other, "the surviving replica reports no valid incarnation"))?;
-    let force = Operation::Force {
-        group: group.id,
-        replica: from.id,
-        incarnation,
-        keep: keep.iter().map(|n| n.id).collect(),
-    };
-    // A replica counts on its primary for an election timeout after the last message.
-    let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
-    let reply = loop {
-        let reply = operator
-            .client
-            .operate(from.id, force.clone())
-            .await
-            .map_err(client_failure)?;
-        let hears_primary = matches!(
-            reply,
-            Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives)))
-        );
-        if !hears_primary || Instant::now() >= until {
-            break reply;
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
-    match reply {
-        Reply::Operated(Operated::Logged(_)) => Ok(()),
-        Reply::Operated(Operated::Refused(refusal)) => Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("group {}: {refusal}; nothing was changed", group.name),
-        )),
-        other => Err(Failure::new(
-            ErrorKind::Other,
-            format!("unexpected reply to the recovery request: {other:?}"),
-        )),
-    }
+/// Makes the recovered topology outrank the later versions that the force has dropped, as a failover does.
+async fn raise_epoch(operator: &Operator<'_>, epoch: u64) -> Result {
+    let file = Cluster::load(&operator.cluster.file)?;
+    topology::change(operator.client, &file, |next, _| {
+        next.epoch = next.epoch.max(epoch);
+        Ok(())
+    })
+    .await?;
+    Ok(())
 }
 
 /// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
@@ -225,7 +191,7 @@ fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) ->
 }
 
 /// The members that stay in the group: the `named` ones, or else those that answer with the incarnation that the
-/// survivor knows.
+/// survivor knows, and can follow it without a loss.
 fn keep<'a>(
     operator: &Operator<'a>,
     named: &[String],
@@ -254,9 +220,12 @@ fn keep<'a>(
         let status = statuses.iter().find(|(id, _)| *id == node.id).map(|(_, status)| status);
         let replica = status.and_then(|status| status.groups.iter().find(|found| found.group == group.id.0));
         let member = survivor.members.iter().find(|member| member.node == node.id.0);
-        replica
-            .zip(member)
-            .is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
+        replica.zip(member).is_some_and(|(replica, member)| {
+            // A follower cuts off the entries that it does not know to be committed, which may have been acknowledged.
+            let would_lose_entries =
+                log_end(replica) > log_end(survivor) && replica.last_index > replica.committed_index;
+            replica.incarnation == member.incarnation && !would_lose_entries
+        })
     };
     keep.extend(
         operator
@@ -312,54 +281,12 @@ fn warning(
         "Group {group} will continue from the replica on {from}, whose log ends at entry {last_index} (committed up \
          to {committed_index}).{further}
 What may be lost:
-  - every update of group {group} that was acknowledged and did not reach {from}: a voter may lack a few, and a
-    learner lacks all within its lag;
+  - every update of group {group} that was acknowledged and reached neither {from} nor the backup: a voter may
+    lack a few, and a learner lacks all within its lag;
   - this group's part of multi-group updates that other groups have already executed: those are repaired and listed;
   - snapshots lose those updates too.
 Members that follow: {kept}. Voters that are given up: {given_up}.
-Those voters stop when they see the recovery in a bucket; updates that only they have are lost."
+Those voters stop when they see the recovery in a bucket. If they come back, `globalfs region return` saves what only
+they have."
     )
-}
-
-/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
-/// abandoned entries.
-pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
-    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
-}
-
-async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
-    let until = Instant::now() + RETRY_TIMEOUT;
-    while Instant::now() < until {
-        if operator
-            .replica(group.id, from.id)
-            .await
-            .is_some_and(|status| status.role == ReplicaRole::Primary)
-        {
-            return Ok(());
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-    let problem = format!(
-        "group {} was recovered from {}, but has no primary yet",
-        group.name, from.name
-    );
-    Err(Failure::new(ErrorKind::Unavailable, problem))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
-        let end = |last_ballot_round, last_index| {
-            log_end(&GroupStatus {
-                last_ballot_round,
-                last_index,
-                ..GroupStatus::default()
-            })
-        };
-        assert!(end(3, 90) > end(2, 100));
-        assert!(end(3, 91) > end(3, 90));
-    }
 }

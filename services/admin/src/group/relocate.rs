@@ -8,6 +8,7 @@
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Loss;
 use fs_client::connect::{client_failure, topology};
 use maintenance_core::promise::Member;
 use metadata::wire::registry::{CommandKind, Intent, Record};
@@ -71,7 +72,8 @@ pub async fn run(
         let problem = format!("no node of region {region} answers: see `globalfs status`; nothing was changed");
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
-    let mut losses = losses(operator.cluster, group, &old, (region, new.len()));
+    let of_voters = losses(operator.cluster, group, &old, (region, new.len()));
+    let mut losses = Vec::from_iter(of_voters.into_iter().map(Loss::from));
     let relocate = |members: &mut Vec<Member>| {
         members.iter_mut().for_each(|member| member.is_voter = false);
         members.extend(new.iter().map(|node| Member {
@@ -88,7 +90,7 @@ pub async fn run(
         voters: names(&new),
     };
     if is_dry_run {
-        losses.iter().for_each(|loss| operator.progress.warn(loss));
+        losses.iter().for_each(|loss| operator.progress.announce(loss));
         return Ok(report);
     }
     operator.progress.confirm(losses).await?;

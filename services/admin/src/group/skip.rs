@@ -13,7 +13,8 @@ use multicast::ids::{LogIndex, ReplicaId};
 use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};
 use tokio::time::Instant;
 
-use super::recover::{complete_statuses, log_end};
+use super::force::log_end;
+use super::recover::complete_statuses;
 use crate::operator::Operator;
 
 /// How long the group may take to elect a primary and commit the skip.

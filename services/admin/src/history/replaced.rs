@@ -14,6 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use cluster::config::Cluster;
+use cluster::progress::Loss;
 use cluster::text::escaped;
 use fs_client::fs::{Setting, Visit, Walk};
 use fs_client::{Attr, Bytes, Client, FileKind, GroupId, InodePolicy, Result};
@@ -359,7 +360,7 @@ impl Replaced {
     }
 
     /// One sentence for each directory that goes with settings, because the source has no directory at its path.
-    pub(super) async fn lost_settings(&self, past: Past<'_>, source: &Attr, cluster: &Cluster) -> Result<Vec<String>> {
+    pub(super) async fn lost_settings(&self, past: Past<'_>, source: &Attr, cluster: &Cluster) -> Result<Vec<Loss>> {
         let registry = past.client.registry().await?;
         let mut losses = Vec::new();
         for (index, node) in self.nodes.iter().enumerate() {
@@ -386,13 +387,11 @@ impl Replaced {
                     .await?
                     .filter(|dir| dir.kind == FileKind::Directory);
             }
-            losses.extend(successor.is_none().then(|| {
-                format!(
-                    "{} goes, and this ends its {}",
-                    self.path_of(node),
-                    names.join(" and its ")
-                )
-            }));
+            if successor.is_none() {
+                let path = self.path_of(node);
+                let text = format!("{path} goes, and this ends its {}", names.join(" and its "));
+                losses.push(Loss::of_promise(path, text));
+            }
         }
         Ok(losses)
     }

@@ -1,13 +1,14 @@
-//! Keeps commands from deleting or overwriting the replicas that a failover has left behind.
+//! Keeps commands from deleting or overwriting the replicas that a failover or a recovery has left behind.
 //!
-//! A failover forces a group to continue without its members in the lost region. Their *old replicas* may have updates
-//! that never left that region, and that only `region return` can save.
+//! Both force a group to continue without some members. Their *old replicas* may have updates that no other node has,
+//! and that only `region return` can save.
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
 use multicast::ids::ReplicaId;
 
 use super::Operator;
+use crate::region::old_replicas::old_replicas;
 
 impl Operator<'_> {
     /// Fails if the node has an old replica of the group, and returns true if there is none to protect. Returns false
@@ -23,6 +24,7 @@ impl Operator<'_> {
             .is_ok_and(|region| region.lost.is_some());
         // Without the topology, any region may be a lost one.
         if !is_lost && !self.cluster.is_topology_unknown {
+            // The node refuses by itself to end or reuse an old replica.
             return Ok(true);
         }
 
@@ -56,6 +58,18 @@ impl Operator<'_> {
     /// Fails if any node has or may have an old replica of a group that is to be deleted. A silent node counts too,
     /// because nodes delete their replicas of a deleted group by themselves, even if they start much later.
     pub(crate) async fn check_old_replicas(&self, group: &Group) -> Result {
+        let statuses = self.statuses().await;
+        for region in &self.cluster.regions {
+            if let Some((node, _)) = old_replicas(self.cluster, &statuses, group, region).first() {
+                let problem = format!(
+                    "the old replica of group {} on {} may have updates that no other node has: save or discard them \
+                     with `globalfs region return {}` first",
+                    group.name, node.name, region.name
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+        }
+
         for node in &self.cluster.nodes {
             if self.check_old_replica(group, node.id).await? {
                 continue;

@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Loss;
 use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use fs_client::connect::{ClientOptions, client_failure, path_failure};
@@ -78,10 +79,11 @@ impl Watcher for Enforcer<'_> {
         if new.survival.is_some() && new.policy.sync < old.policy.sync {
             let path = plain(&old.path);
             let sync = old.policy.sync;
-            return self.progress.warn(format!(
+            let text = format!(
                 "this ends the promise of --sync {sync} for {path}: to outlive a region, its writers wait for only {}",
                 new.policy.sync
-            ));
+            );
+            return self.progress.announce(&Loss::of_promise(path, text));
         }
 
         // If the tree keeps `--survive`, it loses only additional regions, so the warning leaves survival out.
@@ -95,10 +97,9 @@ impl Watcher for Enforcer<'_> {
             )
         };
         let [before, after] = [old, new].map(|intent| describe(self.cluster, &promise(intent)));
-        self.progress.warn(format!(
-            "{} {before} now, but this ends that promise: afterwards it {after}",
-            plain(&old.path)
-        ));
+        let path = plain(&old.path);
+        let text = format!("{path} {before} now, but this ends that promise: afterwards it {after}");
+        self.progress.announce(&Loss::of_promise(path, text));
     }
 
     fn sparing(&self, intent: &Intent) {

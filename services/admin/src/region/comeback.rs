@@ -1,18 +1,18 @@
-//! Lets a region that was given up join again. Its old replicas may have updates that nobody else has, so those are
-//! saved before the replicas are deleted.
+//! Takes back what a failover or a recovery has given up in a region. Its old replicas may have updates that nobody else
+//! has, so those are saved or listed before the replicas are deleted.
 //!
-//! A failover *forces* each group that had no quorum outside the region: the group continues from one replica
-//! elsewhere, the *survivor*. The survivor's last entry is the *fork*, after which the two histories differ. An *old
-//! replica* is one in the region that is no longer a member of its group. Its *unread* entries may have been
-//! acknowledged, but it has not applied them and the survivor lacked them, so their files cannot be listed.
+//! Both commands *force* groups that have no quorum: each continues from one replica, the *survivor*. The survivor's
+//! last entry is the *fork*, after which the two histories differ. An *old replica* is one that the group has left
+//! behind. Its *unread* entries may have been acknowledged, but it has not applied them and the survivor lacked them, so
+//! their files cannot be listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::config::topology::{KnownLog, Lost, Topology};
-use cluster::config::{Cluster, Node, Region};
+use cluster::config::topology::{KnownLog, Lost, RegionEntry, Topology};
+use cluster::config::{Cluster, Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::escaped;
 use datastore::Bucket;
@@ -22,24 +22,26 @@ use maintenance::spill::Spill;
 use maintenance::{refill, survey};
 use metadata::check::survey::Survey;
 use metadata::check::{CrossCheck, ScanFact};
+use metadata::wire::operate::Dropped;
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
-use multicast::Membership;
 use multicast::safeguard::Safeguard;
-use partition_replica::status::{GroupStatus, ReplicaRole};
+use multicast::{Level, Membership};
+use partition_replica::status::GroupStatus;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::risk::{self, Standing};
+use super::old_replicas::{self, may_accept_updates, replicas_in};
 use super::saving::{Changed, SaveDirectory};
-use crate::group::recover::log_end;
-use crate::operator::Operator;
-use crate::{follow, revocation};
+use crate::group::force::log_end;
+use crate::operator::{Operator, primary_of};
+use crate::{claim, follow, revocation};
 
 /// An old replica's entries that are not applied after this time never will be.
 const APPLY_TIME: Duration = Duration::from_secs(1);
-const RECONNECTION_TIME: Duration = Duration::from_secs(15);
+/// A node that has just reconnected has heard of the force within this time, from a peer or a bucket.
+const RECONNECTION_TIME: Duration = Duration::from_secs(25);
 
 /// A file or directory with an update that only the old replicas have.
 #[derive(Serialize)]
@@ -56,9 +58,22 @@ pub struct Update {
     pub problem: Option<String>,
 }
 
+/// A group, with its old replicas in the region.
+struct Standing<'a> {
+    group: &'a Group,
+    /// The group's present members.
+    members: Membership,
+    /// The node of its primary.
+    primary: &'a Node,
+    /// The old replicas, the one with the longest log first.
+    inside: Vec<(&'a Node, GroupStatus)>,
+    /// The first of them is from before a force, and its node can say what that has dropped.
+    has_readable_log: bool,
+}
+
 /// The options of a return.
 pub struct Plan<'a> {
-    /// The region that was given up.
+    /// The region that was given up, or that has old replicas.
     pub region: &'a Region,
     /// The directory that gets the files which only its old replicas have.
     pub save: Option<&'a Path>,
@@ -72,6 +87,10 @@ pub struct Plan<'a> {
 pub struct Report {
     /// The updates that only the region has.
     pub updates: Vec<Update>,
+    /// The snapshots that only the region has.
+    pub snapshots: BTreeSet<String>,
+    /// The changes of rights and settings that only the region has, in words.
+    pub settings: BTreeSet<String>,
     /// A message for each group whose last updates could not be listed.
     pub problems: Vec<String>,
     /// The old replicas are deleted, and the region is in use again.
@@ -88,19 +107,30 @@ pub async fn run(
     plan: &Plan<'_>,
 ) -> Result<Report> {
     let (cluster, region) = (operator.cluster, plan.region);
-    let lost = region
-        .lost
-        .as_ref()
-        .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
-    let (mut standings, mut members) = await_replicas(operator, region).await?;
+    let mut standings = await_replicas(operator, region).await?;
+    let lost = &match &region.lost {
+        Some(lost) => lost.clone(),
+        None => forks_of_recoveries(cluster, region, &standings).await?,
+    };
     // An old primary that has just heard of the failover may still be applying what it has committed.
     let deadline = Instant::now() + APPLY_TIME;
     while standings.iter().any(|one| unread(one, lost).is_some()) && Instant::now() < deadline {
         sleep(APPLY_TIME / 10).await;
-        (standings, members) = replicas(operator, region).await?;
+        standings = replicas(operator, region).await?;
     }
 
     let OldState { changed, topology } = read_old_state(operator, client_options, lost, &standings).await?;
+    let OldLogs {
+        snapshots,
+        mut settings,
+        unread,
+    } = read_old_logs(operator, lost, &standings).await?;
+    if let Some(old) = &topology
+        && settings.remove("topology")
+    {
+        let present = topology::fetch(operator.client).await?;
+        settings.extend(topology_changes(old, &present));
+    }
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = plan
         .save
@@ -167,18 +197,18 @@ pub async fn run(
         .iter()
         .filter(|update| update.kind != "directory" && update.saved.is_none())
         .count();
-    let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
     // Nobody could know beforehand that a save would fail, so `--discard` does not cover failed saves.
     let failed = updates
         .iter()
         .filter(|update| update.kind == "file" && update.problem.is_some())
         .count();
-    let returns = plan.is_confirmed && failed == 0 && ((unsaved == 0 && unread.is_empty()) || plan.discards);
+    let is_all_saved = unsaved == 0 && unread.is_empty() && snapshots.is_empty();
+    let returns = plan.is_confirmed && failed == 0 && (is_all_saved || plan.discards);
     let unfinished = if returns {
         if let Some(old) = &topology {
             revocation::adopt(operator, file, old).await?;
         }
-        rejoin(operator, file, region, standings.iter().zip(members)).await?
+        rejoin(operator, file, region, &standings).await?
     } else {
         None
     };
@@ -187,6 +217,11 @@ pub async fn run(
             _ if failed > 0 => format!(
                 "saving {failed} files has failed, so nothing was changed: try again, or discard them by passing \
                  --discard without --save"
+            ),
+            (0, _) if !snapshots.is_empty() => format!(
+                "only {} has the snapshots {}, so nothing was changed: pass --discard to discard them",
+                region.name,
+                Vec::from_iter(snapshots.iter().map(|name| escaped(name.as_bytes()))).join(", ")
             ),
             (0, _) => {
                 "some updates cannot be listed, so nothing was changed: pass --discard to discard them".to_owned()
@@ -208,10 +243,113 @@ pub async fn run(
     let problems = unread.into_iter().chain(missing).collect();
     Ok(Report {
         updates,
+        snapshots,
+        settings,
         problems,
         has_returned: returns,
         failure,
     })
+}
+
+/// The forks of the old replicas of a region that is in use. They are in the claims, because a recovery cannot count on
+/// the topology. Fails if there is no old replica.
+async fn forks_of_recoveries(cluster: &Cluster, region: &Region, standings: &[Standing<'_>]) -> Result<Lost> {
+    if standings.iter().all(|standing| standing.inside.is_empty()) {
+        let problem = format!(
+            "region {} was not given up, and none of its nodes answers with an old replica",
+            region.name
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    let forks = claim::forks(cluster).await;
+    let mut lost = Lost::default();
+    for standing in standings {
+        old_replicas::note_fork(&mut lost, &forks, standing.group, &standing.inside);
+    }
+    Ok(lost)
+}
+
+/// What the logs of the old replicas have beyond the forks, other than files.
+#[derive(Default)]
+struct OldLogs {
+    snapshots: BTreeSet<String>,
+    settings: BTreeSet<String>,
+    /// A warning for each group with entries that may matter, and cannot be listed.
+    unread: Vec<String>,
+}
+
+async fn read_old_logs(operator: &Operator<'_>, lost: &Lost, standings: &[Standing<'_>]) -> Result<OldLogs> {
+    let mut logs = OldLogs::default();
+    for standing in standings {
+        let Some((node, _)) = standing.inside.first() else {
+            continue;
+        };
+        if !standing.has_readable_log {
+            logs.unread.extend(unread(standing, lost));
+            continue;
+        }
+
+        let group = standing.group;
+        let fork = lost.known_logs.get(&group.name).map_or(0, |log| log.committed);
+        let Dropped {
+            is_complete,
+            changes_files,
+            snapshots,
+            settings,
+        } = old_replicas::dropped(operator, group, node, fork).await?;
+        logs.snapshots.extend(snapshots);
+        logs.settings.extend(settings);
+        if changes_files || !is_complete {
+            logs.unread.extend(unread(standing, lost));
+        }
+        if !is_complete {
+            logs.unread.push(format!(
+                "{} no longer has all its log of group {} since the fork, so its snapshots and settings may not all be \
+                 listed",
+                node.name, group.name
+            ));
+        }
+    }
+    Ok(logs)
+}
+
+/// Names the parts of the topology in which the old replicas differ. The return merges the revocations.
+fn topology_changes(old: &Topology, present: &Topology) -> Vec<String> {
+    let mut changes = Vec::new();
+    for node in &old.nodes {
+        let now = present.nodes.iter().find(|other| other.name == node.name);
+        match now {
+            None if !node.removed => changes.push(format!("node {} was added", node.name)),
+            Some(now) if node.removed && !now.removed => changes.push(format!("node {} was removed", node.name)),
+            Some(now) if now.address != node.address => changes.push(format!("node {} has another address", node.name)),
+            _ => {}
+        }
+    }
+    for region in &old.regions {
+        let now = present.regions.iter().find(|other| other.name == region.name);
+        if now.is_none_or(|now| {
+            RegionEntry {
+                lost: region.lost.clone(),
+                ..now.clone()
+            } != *region
+        }) {
+            changes.push(format!("region {} has other settings", region.name));
+        }
+    }
+    let sections = [
+        ("the groups", old.groups != present.groups),
+        ("the cache nodes", old.caches != present.caches),
+        ("the rules of `place auto`", old.rules != present.rules),
+        ("the sources", old.sources != present.sources),
+        ("the backup's keys", old.backup_key != present.backup_key),
+        ("the machines, tokens or chosen members", old.roster != present.roster),
+    ];
+    for (section, differs) in sections {
+        if differs {
+            changes.push(format!("{section} differ"));
+        }
+    }
+    changes
 }
 
 /// The node of the old replica with the newest state, unless the survivor had committed all of that state.
@@ -277,7 +415,7 @@ fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&Kno
 }
 
 /// As [`replicas`], with time for nodes that have just started to reconnect and hear of the failover.
-async fn await_replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
+async fn await_replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<Vec<Standing<'a>>> {
     let deadline = Instant::now() + RECONNECTION_TIME;
     loop {
         match replicas(operator, region).await {
@@ -289,11 +427,14 @@ async fn await_replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<
     }
 }
 
-/// The groups with their present members. Only replicas that are no longer members are left as `inside`.
-async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
+/// The groups with their present members and their old replicas. Fails while one of those may still take updates.
+async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<Vec<Standing<'a>>> {
+    let cluster = operator.cluster;
     let statuses = operator.statuses().await;
-    for node in operator.cluster.nodes.iter().filter(|node| node.region == region.name) {
-        if statuses.iter().all(|(id, _)| *id != node.id) {
+    let is_lost = region.lost.is_some();
+    for node in cluster.nodes.iter().filter(|node| node.region == region.name) {
+        // In a region that is in use, a silent node keeps its replicas for a later return.
+        if is_lost && statuses.iter().all(|(id, _)| *id != node.id) {
             let problem = format!(
                 "{0} does not answer: start it, or give up its last updates with `globalfs node remove {0} --lost`",
                 node.name
@@ -301,32 +442,42 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
     }
-    let (mut standings, mut all) = (risk::standings(operator, region).await, Vec::new());
-    for Standing { group, inside, .. } in &mut standings {
-        let members = operator.members(group).await?;
-        inside.retain(|(node, _)| members.member(node.id).is_none());
 
-        // No peer deposes an old primary that has removed all its members elsewhere. It must then suffice that its node
-        // has *fenced* the group: the node knows of the failover, and refuses the group's updates.
-        let is_fenced = |node: &Node| {
-            statuses
-                .iter()
-                .any(|(id, status)| *id == node.id && status.observations.fenced_groups.contains(&group.id.0))
+    let mut standings = Vec::new();
+    for group in &cluster.groups {
+        let primary = match primary_of(group.id, &statuses) {
+            Some(primary) => primary,
+            None if is_lost => operator.primary(group).await?,
+            None => continue,
         };
-        let may_accept_updates = |(node, replica): &&(&Node, GroupStatus)| match &replica.role {
-            ReplicaRole::Primary => !is_fenced(node),
-            role => *role == ReplicaRole::Late,
-        };
-        if let Some((node, _)) = inside.iter().find(may_accept_updates) {
+        let members = operator.members(group).await?;
+        let mut inside = replicas_in(cluster, &statuses, group, region);
+        inside.retain(|(node, replica)| {
+            replica.is_old_beside(node.id.0, &primary.status) || (is_lost && members.member(node.id).is_none())
+        });
+        if let Some((node, _)) = inside.iter().find(|(_, replica)| may_accept_updates(replica)) {
             let problem = format!(
-                "{} may still accept updates of group {}: reconnect it to the other nodes, and try again",
+                "{} may still accept updates of group {}: reconnect it to the other nodes and the buckets, and try again",
                 node.name, group.name
             );
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
-        all.push(members);
+
+        let has_readable_log = inside.first().is_some_and(|(node, replica)| {
+            let is_upgraded = statuses
+                .iter()
+                .any(|(id, status)| *id == node.id && status.newest_level >= Level::NEWEST.0);
+            is_upgraded && replica.is_old_beside(node.id.0, &primary.status)
+        });
+        standings.push(Standing {
+            group,
+            members,
+            primary: cluster.node(&operator.name(primary.node))?,
+            inside,
+            has_readable_log,
+        });
     }
-    Ok((standings, all))
+    Ok(standings)
 }
 
 /// What the old replicas have beyond the survivors' last entries.
@@ -349,7 +500,7 @@ async fn read_old_state(
     let mut topology_row = None;
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
-    // The old replicas go first, so that their names count. The other groups are read outside the region, only for the
+    // The old replicas go first, so that their names count. The other groups are read at their primaries, only for the
     // names that complete the paths.
     let old = standings
         .iter()
@@ -357,7 +508,7 @@ async fn read_old_state(
     let others = standings
         .iter()
         .filter(|one| most_applied(one, lost).is_none())
-        .filter_map(|one| Some((one.group, one.outside.first()?.0, false)));
+        .map(|one| (one.group, one.primary, false));
     for (group, node, is_old) in old.chain(others) {
         let since = lost
             .known_until_ns
@@ -489,14 +640,20 @@ async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr
 }
 
 /// Deletes the old replicas and takes the region back. Returns why the region still lacks learners, if it does.
-async fn rejoin<'a>(
+async fn rejoin(
     operator: &Operator<'_>,
     file: &Cluster,
     region: &Region,
-    groups: impl Iterator<Item = (&'a Standing<'a>, Membership)>,
+    standings: &[Standing<'_>],
 ) -> Result<Option<String>> {
-    for (Standing { group, inside, .. }, members) in groups {
-        for (node, _) in inside {
+    for Standing {
+        group, members, inside, ..
+    } in standings
+    {
+        for (node, replica) in inside {
+            if region.lost.is_none() {
+                old_replicas::reclaim(operator, group, node, replica).await?;
+            }
             if !operator.discard(group, node.id, members.clone()).await? {
                 return Err(Failure::new(
                     ErrorKind::Unavailable,
@@ -505,6 +662,10 @@ async fn rejoin<'a>(
             }
         }
     }
+    if region.lost.is_none() {
+        return Ok(None);
+    }
+
     refill::request_scrub(operator.client, region).await?;
     // Writers wait for the bucket again from the next step on, and one that is empty needs its stamp first.
     if let Err(failure) = prepare_bucket(operator.cluster, region).await {

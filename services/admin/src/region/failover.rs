@@ -14,8 +14,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::config::topology::{KnownLog, Topology};
-use cluster::config::{Cluster, Node, Region};
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 
 use datastore::BlobStore;
@@ -33,7 +33,7 @@ use super::risk::{self, Risk, Standing};
 use super::suspension::Suspension;
 use crate::claim::{self, Claim};
 use crate::fsck::tree::{self, Reconciled};
-use crate::group::recover;
+use crate::group::force::{self, Force, Waivers};
 use crate::operator::Operator;
 
 /// The time that a mount gets for its poll of the topology.
@@ -46,8 +46,8 @@ pub struct Choices<'a> {
     pub rescue_region: Option<&'a str>,
     /// The region that gets the lost one's copies until that returns.
     pub substitute: Option<&'a str>,
-    /// The silent nodes elsewhere whose updates may be lost.
-    pub given_up: &'a [String],
+    /// The losses that are accepted beyond the region's.
+    pub waivers: Waivers,
 }
 
 /// A failover that was checked and not carried out yet.
@@ -62,8 +62,9 @@ pub struct Plan<'a> {
     pub suspension: Suspension<'a>,
     /// The number of the substitute, if this run has named one.
     named_substitute: Option<u16>,
-    /// The names of the nodes in `--give-up`.
-    given_up: Vec<String>,
+    /// What the failover cannot rule out, because some buckets do not answer.
+    pub doubt: Option<String>,
+    waivers: Waivers,
 }
 
 /// The result of a failover.
@@ -100,7 +101,7 @@ impl<'a> Plan<'a> {
     pub fn as_json(&self) -> Value {
         json!({
             "schema": 1, "done": false, "forced": self.forced_names(), "risk": self.risk.as_json(self.region),
-            "promises": self.suspension.promises,
+            "promises": self.suspension.promises, "doubt": self.doubt,
         })
     }
 }
@@ -113,6 +114,7 @@ pub async fn plan<'a>(
     choices: &Choices<'_>,
 ) -> Result<Plan<'a>> {
     choices
+        .waivers
         .given_up
         .iter()
         .try_for_each(|name| operator.cluster.node(name).map(drop))?;
@@ -122,12 +124,22 @@ pub async fn plan<'a>(
         .try_for_each(|name| rescue_region(operator.cluster, region, Some(name)).map(drop))?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
-        tokio::time::sleep(Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
+        tokio::time::sleep(Duration::from_millis(2 * force::SILENCE_MIN_MS)).await;
     }
-    let (risk, assessment) = tokio::join!(risk::assess(operator, client_options, region), operator.assess());
+    let (risk, assessment, doubt) = tokio::join!(
+        risk::assess(operator, client_options, region),
+        operator.assess(),
+        claim::doubt(operator.cluster)
+    );
     let risk = risk?;
     check(&risk.standings, region)?;
-    super::silent::check(operator.cluster, &assessment, &risk.standings, region, choices.given_up)?;
+    super::silent::check(
+        operator.cluster,
+        &assessment,
+        &risk.standings,
+        region,
+        &choices.waivers.given_up,
+    )?;
 
     super::silent::warnings(operator.cluster, &risk.standings, region)
         .for_each(|warning| operator.progress.warn(warning));
@@ -156,7 +168,8 @@ pub async fn plan<'a>(
         risk,
         suspension,
         named_substitute,
-        given_up: choices.given_up.into(),
+        doubt,
+        waivers: choices.waivers.clone(),
     })
 }
 
@@ -179,17 +192,21 @@ pub async fn run<'a>(
         connect::open_bucket(cluster, substitute).await?;
     }
 
-    // A repeated failover finds the region marked as lost, and does not raise the epoch again.
     let store = connect::store_unchecked(cluster, client_options, None)?;
-    let epoch = if region.lost.is_some() {
-        cluster.epoch
-    } else {
-        claim_epoch(operator, plan).await?
+    let mut forces = Vec::from_iter(plan.forced().map(|standing| force_of(cluster, plan, standing)));
+    let prepared = force::prepare(operator, &mut forces, claim_of(cluster, plan), &plan.waivers).await?;
+    let epoch = match prepared.epoch {
+        Some(epoch) => epoch,
+        None if region.lost.is_some() => cluster.epoch,
+        None => {
+            let problem = "no bucket can be written from here, so nothing was changed: see `globalfs doctor`";
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
     };
     let unfenced = fence(cluster, &store, epoch).await?;
     // The topology is stored in `global`, so that group alone is forced before the region is marked as lost.
-    for one in plan.forced().filter(|one| one.group.id == GroupId::GLOBAL) {
-        force(operator, plan, one).await?;
+    for force in forces.iter().filter(|force| force.group.id == GroupId::GLOBAL) {
+        force::carry_out(operator, force).await?;
     }
 
     // Mark the region as lost, and record where each survivor's log ends: `region return` compares the old replicas
@@ -203,14 +220,11 @@ pub async fn run<'a>(
             lost.is_suspended = true;
             // Another run may have named one since this plan was made.
             lost.substitute = plan.named_substitute.or(lost.substitute);
-            for one in plan.forced() {
-                let (group, survivor) = (&one.group.name, &one.outside[0].1);
-                let known = KnownLog {
-                    committed: survivor.committed_index,
-                    end: recover::log_end(survivor),
-                };
-                lost.known_until_ns.entry(group.clone()).or_insert(survivor.time_ns);
-                lost.known_logs.entry(group.clone()).or_insert(known);
+            for force in &forces {
+                let fork = force.fork();
+                let group = &force.group.name;
+                lost.known_until_ns.entry(group.clone()).or_insert(fork.time_ns);
+                lost.known_logs.entry(group.clone()).or_insert(fork.log);
             }
         }
         Ok(())
@@ -229,9 +243,10 @@ pub async fn run<'a>(
     }
 
     let finishing = async {
-        for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
-            force(operator, plan, one).await?;
-        }
+        // Each mark may wait for the lost bucket, so the groups go together.
+        let others = forces.iter().filter(|force| force.group.id != GroupId::GLOBAL);
+        let results = futures::future::join_all(others.map(|force| force::carry_out(operator, force))).await;
+        results.into_iter().collect::<Result<Vec<bool>>>()?;
         let mark_forced = |next: &mut Topology, _| {
             let entries = next.regions.iter_mut().filter(|entry| entry.name == region.name);
             entries
@@ -272,7 +287,8 @@ pub async fn run<'a>(
 
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
-        "risk": after.as_json(region), "tree": tree, "promises": promises,
+        "risk": after.as_json(region), "tree": tree, "promises": promises, "doubt": plan.doubt,
+        "from_backup": prepared.from_backup,
     });
     keep(&report)?;
     if plan.suspension.has_synced_trees() {
@@ -291,27 +307,20 @@ pub async fn run<'a>(
     })
 }
 
-/// Claims the failover's epoch, and fails if another side of a cut has claimed one against this side.
-async fn claim_epoch(operator: &Operator<'_>, plan: &Plan<'_>) -> Result<u64> {
+/// What the failover claims. `None` for a repetition, which finds the region marked as lost, and keeps the epoch.
+fn claim_of(cluster: &Cluster, plan: &Plan<'_>) -> Option<Claim> {
+    if plan.region.lost.is_some() {
+        return None;
+    }
     let lost = &plan.region.name;
-    let mut claim = Claim {
-        command: format!("region failover {lost}"),
-        ..Claim::default()
-    };
-    for node in operator.cluster.nodes.iter().filter(|node| node.region == *lost) {
+    let mut claim = Claim::of_command(format!("region failover {lost}"));
+    for node in cluster.nodes.iter().filter(|node| node.region == *lost) {
         claim.lost_nodes.insert(node.name.clone());
     }
     for (node, _) in plan.risk.standings.iter().flat_map(|standing| &standing.outside) {
         claim.winners.insert(node.name.clone());
     }
-    for standing in plan.forced() {
-        let (node, survivor) = &standing.outside[0];
-        claim.survivors.insert(recover::replica(node, survivor));
-    }
-
-    let epoch = claim::next_epoch(operator, &claim, &plan.given_up).await?;
-    let problem = "no bucket can be written from here, so nothing was changed: see `globalfs doctor`";
-    epoch.ok_or_else(|| Failure::new(ErrorKind::Unavailable, problem))
+    Some(claim)
 }
 
 /// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.
@@ -380,7 +389,7 @@ fn hears_lost_primary(
     !has_quorum
         && outside
             .first()
-            .is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
+            .is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < force::SILENCE_MIN_MS)
 }
 
 /// Refuses the failover if `global` could not continue, if a replica outside does not report the length of its log, or
@@ -465,23 +474,28 @@ async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<S
     Ok(unfenced)
 }
 
-/// Forces a group onto its most advanced replica outside the region. A silent learner stays a member, because writers
-/// may wait for its region when it is back. A learner that was given up does not stay: the group would overwrite the
-/// updates that only it has.
-async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> Result {
-    let (from, survivor) = &one.outside[0];
-    let stays = |node: &&Node| {
+/// How a group continues from its most advanced replica outside the region. A silent learner stays a member, because
+/// writers may wait for its region when it is back. A learner that was given up does not stay.
+fn force_of<'a>(cluster: &Cluster, plan: &Plan<'_>, standing: &Standing<'a>) -> Force<'a> {
+    let (from, survivor) = &standing.outside[0];
+    let mut keep = Vec::from_iter(standing.outside[1..].iter().map(|(node, _)| *node));
+    for node in &standing.silent {
         let is_learner = survivor
             .members
             .iter()
             .any(|member| member.node == node.id.0 && member.role == MembershipRole::Learner);
-        let is_in_use = operator.cluster.region(&node.region).is_ok_and(Region::is_in_use);
-        is_learner && is_in_use && node.region != plan.region.name && !plan.given_up.contains(&node.name)
-    };
-
-    let answering = one.outside[1..].iter().map(|(node, _)| *node);
-    let keep = Vec::from_iter(answering.chain(one.silent.iter().copied().filter(stays)));
-    recover::force(operator, one.group, from, survivor, &keep).await
+        let is_in_use = cluster.region(&node.region).is_ok_and(Region::is_in_use);
+        let is_given_up = node.region == plan.region.name || plan.waivers.given_up.contains(&node.name);
+        if is_learner && is_in_use && !is_given_up {
+            keep.push(node);
+        }
+    }
+    Force {
+        group: standing.group,
+        from,
+        survivor: survivor.clone(),
+        keep,
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ pub mod add;
 pub mod comeback;
 mod confirm;
 pub mod failover;
+pub mod old_replicas;
 pub mod remove;
 mod rescue;
 pub mod risk;

@@ -34,7 +34,7 @@ use tokio::time::timeout;
 
 use super::confirm::{Doubts, Reliance, Reliances};
 use super::slices::Unrecorded;
-use crate::group::recover::log_end;
+use crate::group::force::log_end;
 use crate::operator::Operator;
 use crate::passes::Passes;
 

@@ -1,7 +1,8 @@
 //! Changes a region's settings, or its bucket.
 //!
-//! A change of bucket first copies the blobs that only the old one has, so that every file stays readable. Once running
-//! processes have switched, it copies what they wrote meanwhile. A scrub then requests all other copies again.
+//! A change of bucket first copies the blobs that only the old one has, so that every file stays readable. It then has
+//! every group refuse further blobs in the old bucket, and copies those that came meanwhile. A scrub requests all other
+//! copies again.
 //!
 //! The settings are in the *topology*, the cluster's own list of regions and nodes. `file` is this machine's
 //! `cluster.toml`, whose keys can override them. A *scrub* compares a bucket with the metadata, and *replicators* make
@@ -25,12 +26,14 @@ use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
+use multicast::levels::BUCKET_GENERATION_LEVEL;
 
 use super::rescue::rescue;
 use super::{GRACE, base, chosen_bucket, fate_of, risk, shown};
+use crate::claim::{Claim, Claimant};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
-use crate::{backup, config_file};
+use crate::{backup, config_file, revocation};
 
 /// Nodes poll the topology every second, and refuse or accept a region's writes by what they last saw.
 const POLL_WAIT: Duration = Duration::from_secs(2);
@@ -143,6 +146,8 @@ pub struct Switched {
     pub requested: u64,
     /// Whether the old bucket may be deleted, in words. `None` if the bucket is the same.
     pub fate: Option<String>,
+    /// None of the earlier buckets could be told of the change, so no file from before it leads a restore to the new one.
+    pub is_untraceable: bool,
 }
 
 /// Gives a region another bucket. Outputs the paths of files that cannot be copied.
@@ -160,6 +165,7 @@ pub async fn bucket(
             format!("region {name} is given up or being removed"),
         ));
     }
+    check_fence(operator).await?;
     let bucket = chosen_bucket(cluster, new.bucket, new.bucket_of)?;
     let moving = moving_with(cluster, region);
     let is_moving = |other: &str| moving.iter().any(|region| region.name == other);
@@ -213,8 +219,14 @@ pub async fn bucket(
             format!("{problem}; nothing was changed; pass --force to give up these files"),
         ));
     }
+    let claimant = Claimant::begin(operator, &[]).await;
+    let mut claim = Claim::of_command(format!("region set {name} --bucket"));
+    claim.winners.clone_from(&claimant.answering);
+    claimant.claim(&claim).await?;
+
     let stored = portable(base(file), &bucket);
     let switch = |next: &mut Topology, _| {
+        let generation = next.bucket_generation().saturating_add(1);
         for entry in next
             .regions
             .iter_mut()
@@ -225,11 +237,15 @@ pub async fn bucket(
                 .replaced
                 .push(std::mem::replace(&mut entry.bucket, stored.clone()));
             entry.history.is_borrowed = is_borrowed || entry.name != *name;
+            entry.history.generation = generation;
         }
         Ok(())
     };
+    let mut untold = Vec::new();
     let finish = async {
-        void_claims(operator, &moving).await?;
+        let switched = file.clone().with_topology(&topology::fetch(client).await?);
+        let uninformed = revocation::uninformed_regions(client, &switched).await;
+        fence_old_bucket(operator, &switched, &moving).await?;
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(
             &Operator {
@@ -240,12 +256,17 @@ pub async fn bucket(
             &moving,
         )
         .await?;
-        backup::follow_move(client, file, &bucket, operator.progress).await?;
+        untold = backup::follow_move(client, file, &bucket, operator.progress).await?;
         if let Err(failure) = name_in_file(file, &moving, &bucket) {
             let (file, why) = (file.file.display(), failure.message());
             operator
                 .progress
                 .warn(format!("name the new bucket in {file}, which a restore needs: {why}"));
+        }
+        if !uninformed.is_empty() {
+            let regions = uninformed.join(", ");
+            let problem = format!("the change has not reached {regions}, where a failover would undo it");
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
         }
         left.map_or(Ok(requested), |problem| {
             Err(Failure::new(ErrorKind::Incomplete, problem))
@@ -257,6 +278,7 @@ pub async fn bucket(
             "waiting {} s for nodes and mounts to switch to the new bucket",
             GRACE.as_secs()
         ));
+        // This only spares running mounts the refusals of the fence, and a second upload.
         tokio::time::sleep(GRACE).await;
         finish.await.map_err(|failure| {
             let problem = failure.message();
@@ -286,25 +308,49 @@ pub async fn bucket(
 
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);
     let regions = moving.iter().map(|region| region.name.clone()).collect();
+    let untold_places = BTreeSet::from_iter(untold.iter().map(place_of));
+    let mut earlier = cluster.regions.iter().filter(|region| region.is_in_use());
+    let is_untraceable = earlier.all(|region| untold_places.contains(&place_of(&region.bucket)));
     Ok(Switched {
         regions,
         bucket,
         copied: copied.len(),
         requested,
         fate,
+        is_untraceable,
     })
 }
 
-/// Tells all groups that the regions' bucket was replaced. A replicator reports its copies only when its whole *claim*,
-/// the batch that it has taken on, has ended. That may be long after it has put some into the old bucket. After this
-/// call, such reports do not count.
-async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
+/// Fails unless all groups can tell a further bucket from the earlier ones.
+async fn check_fence(Operator { cluster, client, .. }: &Operator<'_>) -> Result {
+    if cluster.bucket_generation() >= BlobId::BUCKET_GENERATION_MAX {
+        let problem = format!(
+            "nothing was changed, because the cluster has had {} changes of bucket, which is the limit",
+            BlobId::BUCKET_GENERATION_MAX
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    for group in &cluster.groups {
+        if client.level(group.id).await.map_err(connect::client_failure)? < BUCKET_GENERATION_LEVEL {
+            let problem = "nothing was changed, because programs of the previous release could go on writing to the old \
+                           bucket: run `globalfs upgrade finish` first";
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    Ok(())
+}
+
+/// Has all groups refuse further blobs and copies that went to the regions' old bucket. `switched` has the new one.
+async fn fence_old_bucket(operator: &Operator<'_>, switched: &Cluster, regions: &[&Region]) -> Result {
     let client = operator.client;
-    for group in &operator.cluster.groups {
+    for group in &switched.groups {
         for region in regions {
             let op = FsOp::Policy {
                 home: group.id,
-                change: PolicyChange::BucketReplaced(region.number),
+                change: PolicyChange::NewBucket {
+                    region: region.number,
+                    generation: switched.region(&region.name)?.history.generation,
+                },
             };
             if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
                 let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);

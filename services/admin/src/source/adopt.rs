@@ -272,6 +272,7 @@ async fn adopt_for_removed_region(
         return Ok(());
     };
 
+    let generation = store.bucket_generation();
     let copy = async |task: CopyTask| {
         // `true`: an earlier attempt may have made the copy, so look for it before fetching.
         let mut failure = store
@@ -287,6 +288,7 @@ async fn adopt_for_removed_region(
             number: task.number,
             failure,
         }
+        .in_bucket_generation(generation)
     };
     let reports = stream::iter(tasks)
         .map(copy)

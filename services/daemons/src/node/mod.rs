@@ -11,6 +11,7 @@ mod rebuild;
 mod restored;
 mod services;
 mod settings;
+mod successor;
 mod tasks;
 
 use std::net::SocketAddr;
@@ -91,7 +92,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let mut succession = Succession::load(me, &config.data_dir)?;
     runtime.block_on(succession.check_all(&cluster));
     config.superseded = succession.refusal(&cluster);
-    config.fenced_groups = succession.forced_groups(&cluster);
+    config.forces = succession.forces().clone();
     // Another restore has overtaken the one that this node was to complete.
     if let Some(refusal) = config
         .superseded
@@ -157,7 +158,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     };
     let mut tasks = tasks::start(&setup, &node, live, rejoin, &program.progress)?;
     tasks.extend(report_sweep);
-    tasks.push(tasks::watch_for_successor(&setup, &node, succession)?);
+    tasks.push(successor::watch(&setup, &node, succession)?);
     let failure = loop {
         let next_signal = async { tokio::time::timeout(WATCH_INTERVAL, signals.recv()).await };
         if let Ok(Some(signal)) = runtime.block_on(next_signal) {

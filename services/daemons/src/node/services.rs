@@ -1,24 +1,31 @@
 //! What a node does for clients with its process's key file and client.
 //!
 //! The node's server has no key file and no client of its own, so it asks through `NodeServices` for the encryption key
-//! of a subvolume, and for more of a subvolume's quota. A *subvolume* is a directory tree with its own quota, and its
-//! *label* is its number.
+//! of a subvolume, for more of a subvolume's quota, and for a group's backup. A *subvolume* is a directory tree with its
+//! own quota, and its *label* is its number.
 
 use std::path::PathBuf;
 
-use cluster::config::subvolume_key;
+use cluster::config::{Cluster, subvolume_key};
 use datastore::KeyId;
 use fs_client::{Client, GroupId};
 use futures::future::BoxFuture;
 use metadata::wire::access::{KeyVersion, Secret};
 use metadata::wire::subvolume::{Amount, Label, Room};
 use partition_replica::NodeServices;
+use partition_replica::backup::{BackupSearch, LogEnd};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 pub struct Services {
     pub key_file: PathBuf,
     /// The master key with which the cluster was founded, if it is encrypted as a whole.
     pub founding_key: Option<KeyId>,
     pub client: Client,
+    pub present: watch::Receiver<Cluster>,
+    /// The directory in which a backup is replayed.
+    pub scratch: PathBuf,
+    pub runtime: Handle,
 }
 
 impl NodeServices for Services {
@@ -42,5 +49,13 @@ impl NodeServices for Services {
                 .await
                 .map_err(|error| error.to_string())
         })
+    }
+
+    fn backup_beyond(&self, group: GroupId, log: LogEnd) -> Result<BackupSearch, String> {
+        let cluster = self.present.borrow().clone();
+        let search = admin::backup::state_beyond(&cluster, group, log, &self.scratch);
+        self.runtime
+            .block_on(Box::pin(search))
+            .map_err(|failure| failure.message())
     }
 }

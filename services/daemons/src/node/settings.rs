@@ -24,7 +24,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         // updates, and the groups that were taken from this region.
         seed: None,
         superseded: None,
-        fenced_groups: Default::default(),
+        forces: Default::default(),
         audit: None,
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,

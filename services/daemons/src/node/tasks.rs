@@ -24,7 +24,6 @@ use maintenance::compactor::Compactor;
 use maintenance::registry::{self, Feed};
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
-use maintenance::succession::Succession;
 use maintenance::{backup, mirror, ownership, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
@@ -42,9 +41,6 @@ use crate::program;
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a node that misses a peer or a bucket looks for a *successor*: a restore or a failover that has continued
-/// without the node.
-const SUCCESSOR_INTERVAL: Duration = Duration::from_secs(15);
 /// The steward, the follower and the autopilot run the code of commands, which have a main thread's stack.
 const STEWARD_STACK_BYTES: usize = 8 << 20;
 
@@ -124,41 +120,6 @@ fn list_cache_peers(setup: &Setup<'_>, node: &Node) {
         .spawn(crate::cache::peer_lists::serve(setup.present.subscribe(), channels));
 }
 
-/// Stops the node's updates when a bucket shows that others have continued without it.
-pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succession) -> Result<Task> {
-    let (sender, known) = watch::channel(succession.clone());
-    let present = setup.present.subscribe();
-    let own_status = node.reporter();
-    let handle = setup.runtime.handle().clone();
-    let run = move || loop {
-        std::thread::sleep(SUCCESSOR_INTERVAL);
-        let Some(status) = own_status() else { return };
-        let has_failing_bucket = status
-            .observations
-            .buckets
-            .iter()
-            .any(|report| report.problem.is_some());
-        if has_failing_bucket || status.peers.values().any(|link| !link.connected) {
-            let cluster = present.borrow().clone();
-            handle.block_on(succession.check_own_and_random(&cluster));
-            sender.send_replace(succession.clone());
-        }
-    };
-    std::thread::Builder::new()
-        .name("successor".into())
-        .spawn(run)
-        .context("watching for a successor")?;
-
-    let present = setup.present.subscribe();
-    Ok(Box::new(move |node| {
-        let cluster = present.borrow();
-        // In this order, so that no update slips between the two.
-        node.set_fenced_groups(known.borrow().forced_groups(&cluster));
-        node.set_superseded(known.borrow().refusal(&cluster));
-        Ok(())
-    }))
-}
-
 fn tell_lost_regions(setup: &Setup<'_>) -> Task {
     let present = setup.present.subscribe();
     Box::new(move |node| {
@@ -181,6 +142,9 @@ fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
         key_file,
         founding_key,
         client: client.clone(),
+        present: setup.present.subscribe(),
+        scratch: setup.data.to_owned(),
+        runtime: setup.runtime.handle().clone(),
     }));
     // `true` lets the follower restore changes of access that a failover has lost.
     setup

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::Cluster;
+use cluster::progress::Loss;
 use cluster::text::plain;
 use fs_client::Client;
 use maintenance::registry::is_running;
@@ -249,13 +250,14 @@ impl<'a> Assessment<'a> {
 
     /// One sentence for each promise that a change of the cluster would break. `change` edits a copy of the facts to
     /// what they would be afterwards.
-    pub fn breaches(&self, change: impl FnOnce(&mut Facts)) -> Vec<String> {
+    pub fn breaches(&self, change: impl FnOnce(&mut Facts)) -> Vec<Loss> {
         let mut after = self.facts.clone();
         change(&mut after);
         let sentence = |one: &Judged| {
             let reason = wording::reason(self.cluster, &breach(&one.promise, &self.facts, &after)?);
             let Report { subject, promise, .. } = self.report(one);
-            Some(format!("this breaks the promise that {subject} {promise}: {reason}"))
+            let text = format!("this breaks the promise that {subject} {promise}: {reason}");
+            Some(Loss::of_promise(subject, text))
         };
         self.promises.iter().filter_map(sentence).collect()
     }

@@ -70,6 +70,42 @@ fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
         .collect()
 }
 
+/// The replicas that a force has left behind in regions that are in use. A lost region has an alarm of its own.
+fn old_replicas(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    for status in nodes.iter().flat_map(|node| &node.answer) {
+        let mut names = Vec::new();
+        for replica in &status.groups {
+            let view = groups
+                .iter()
+                .find(|view| view.group.id.0 == replica.group && view.has_primary);
+            if view
+                .and_then(|view| view.best)
+                .is_some_and(|primary| replica.is_old_beside(status.node, primary))
+            {
+                names.push(replica.name.as_str());
+            }
+        }
+        if names.is_empty() || cluster.region(&status.region).is_ok_and(|region| region.lost.is_some()) {
+            continue;
+        }
+        alarms.push(Alarm {
+            is_problem: true,
+            what: format!(
+                "{} may have updates of group {} that a failover or recovery has dropped",
+                status.name,
+                names.join(", ")
+            ),
+            action: format!(
+                "Run `globalfs region return {}` to list them, and add `--save DIR --yes` to save them and use the node \
+                 again.",
+                status.region
+            ),
+        });
+    }
+    alarms
+}
+
 /// The nodes for which the groups of an earlier release wait before they raise their levels.
 fn awaited_upgrade(nodes: &[NodeReport<'_>]) -> Option<Alarm> {
     let mut statuses = nodes.iter().flat_map(|node| &node.answer);
@@ -131,6 +167,7 @@ fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], o
         .alarms(cluster)
         .into_iter()
         .chain(superseded(nodes))
+        .chain(old_replicas(cluster, nodes, groups))
         .chain(awaited_upgrade(nodes))
         .chain(halts)
         .chain(problems)

@@ -299,13 +299,13 @@ pub fn broken_buckets<'a>(nodes: &'a [NodeReport<'_>]) -> impl Iterator<Item = (
     buckets.filter_map(|bucket| Some((bucket.region.as_str(), bucket.problem.as_deref()?)))
 }
 
-/// The node's quarantined replicas, as group name and reason.
+/// The node's quarantined replicas, as group name and reason. Halted and old replicas have alarms of their own.
 pub fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
     let groups = node
         .answer
         .iter()
         .flat_map(|status| &status.groups)
-        .filter(|group| group.halt.is_none());
+        .filter(|group| group.halt.is_none() && !group.keeps_old_state);
     groups
         .filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?)))
         .collect()

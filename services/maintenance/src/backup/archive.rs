@@ -20,7 +20,7 @@ use flate2::write::DeflateEncoder;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use maintenance_core::backup::{self, Content, Lineage, Name};
 use metadata::wire::backup::Quiet;
-use multicast::ids::{GroupId, Level};
+use multicast::ids::{Ballot, GroupId, Level};
 use partition_replica::backup::{Rows, Sink};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -47,6 +47,9 @@ pub struct Segment {
     /// Whether the cluster is idle, so that the next segment may be late. Older releases wrote none.
     #[serde(deserialize_with = "if_present")]
     pub rest: Rest,
+    /// The ballot of the last record, by which a replica compares its log with the backup. Older releases wrote none.
+    #[serde(deserialize_with = "if_present")]
+    pub ballot: Option<Ballot>,
 }
 
 /// What a writer says about [resting](maintenance_core::rest).
@@ -59,8 +62,12 @@ pub struct Rest {
 }
 
 /// The object is authenticated, so a field at its end can only be absent, not damaged.
-fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Rest, D::Error> {
-    Ok(Rest::deserialize(deserializer).unwrap_or_default())
+fn if_present<'de, D, T>(deserializer: D) -> std::result::Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -409,6 +409,7 @@ impl Writer {
                 records,
                 digest: (last == position.applied.0).then_some(position.digest),
                 rest,
+                ballot: self.group.ballot(LogIndex(last)),
             };
             let name = Name {
                 group: self.group.id,

@@ -1,17 +1,19 @@
 //! Fixed scenarios in which a failover or a recovery begins a new history, and the old one must neither go on nor be
 //! forgotten.
 
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fs_client::{Durability, Errno, Error};
+use fs_client::{Durability, Errno, Error, OpenOptions};
+use sim_machine::{kernel, network};
 
 use crate::fleet::Fleet;
 use crate::host::{Host, eventually, items};
 use crate::mount::{self, Mount};
 use crate::report::{Checked, Failure, note, require};
 use crate::search::forks::{self, Side};
+use crate::search::ledger::Ledger;
 
 /// The time in which a mount hears of a change of the topology, and the servers finish a chore.
 const PATIENCE: Duration = Duration::from_mins(2);
@@ -88,6 +90,124 @@ pub fn recovery_beside_living_voter() -> Checked {
     eu.server.machine.state(|machine| machine.is_denied = true);
     Fleet::boot(&eu.server);
     forks::expect_one_history(&us, &eu, &directories)
+}
+
+/// The command dies before it can mark its force in a bucket, so the new primary must do that.
+pub fn killed_recovery() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::part(1);
+
+    let command = us.server.start("group recover eu --from us-1 --yes", "");
+    let deadline = kernel::now() + PATIENCE;
+    while fleet.buckets[1].count_objects("globalfs-epochs") == 0 && kernel::now() < deadline {
+        sleep(Duration::from_millis(1));
+    }
+    // The claim is written. From now on nothing reaches a bucket, until the force is done and the command is dead.
+    fleet.buckets.iter().for_each(|bucket| bucket.count_outage(true));
+    eventually(PATIENCE, || {
+        Ok(us.mount.create("/eu/first", Bytes::from_static(b"first"))?)
+    })?;
+    command.process.kill();
+    fleet.buckets.iter().for_each(|bucket| bucket.count_outage(false));
+
+    sleep(Duration::from_secs(15));
+    forks::expect_one_history(&us, &eu, &["/eu".into()])
+}
+
+/// The planner must not reuse the old voter before the return has saved its files.
+pub fn return_after_recovery() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::part(1);
+
+    let ledger = Ledger::default();
+    ledger.write_until(&eu.mount, "/eu", 6000, kernel::now() + SILENCE);
+    us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
+    forks::reconnect(1);
+
+    let returns = forks::return_regions(&fleet, &us.server)?;
+    ledger.check_files(&forks::start_reader(&us.mount.host)?, &returns)?;
+    eventually(PATIENCE, || us.server.must("doctor").map(drop))
+}
+
+/// The learner stays a member, and must take no state transfer before the return has saved its files.
+pub fn silent_learner_ahead() -> Checked {
+    let mut fleet = Fleet::init(3, "deadline = '10s'\n")?;
+    let writer = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    let reader_host = fleet.add_client(1)?;
+    writer.make_directories("/us")?;
+    sleep(SILENCE);
+
+    network::line(0, 1, |line| line.is_bulk_stalled = true);
+    let ledger = Ledger::default();
+    ledger.write_until(&writer, "/us", 200, kernel::now() + SILENCE);
+    // The learner hears that the last file is committed.
+    sleep(SILENCE);
+    halt(&fleet.servers[2]);
+    halt(&fleet.servers[0]);
+    let line = "group recover global --from eu-1 --yes --ignore-backup";
+    fleet.operator().run(line)?.expect(&[0, 6])?;
+    let line = "region failover us --yes --list ~/failover.json --ignore-backup";
+    fleet.operator().run(line)?.expect(&[0, 6])?;
+
+    Fleet::boot(&fleet.servers[2]);
+    sleep(Duration::from_mins(1));
+    let line = "region return ap --save ~/saved --yes --json";
+    let report = fleet.operator().insist(line)?.json();
+    ledger.check_files(&forks::start_reader(&reader_host)?, &[report])?;
+    eventually(PATIENCE, || {
+        let status = fleet.operator().run("status")?.said();
+        let is_repaired = !status.contains("quarantined") && !status.contains("region return ap");
+        require(is_repaired, "a learner stays out of service after its return", status)
+    })
+}
+
+/// The failover keeps the files that only the backup has.
+pub fn backup_ahead() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::outlive_only_in_backup(&fleet, &eu, &us)
+}
+
+/// The file is uploaded to the old bucket, and committed when the command has ended. It must be in the new one.
+pub fn upload_across_new_bucket() -> Checked {
+    let mut fleet = Fleet::set_up(&[1], "deadline = '2m'\nsession = '3m'\n", true)?;
+    let server = fleet.servers[0].clone();
+    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    let content = mount::content("late", 300_000);
+    mount.create("/late", Bytes::new())?;
+    let (_new_bucket, options) = fleet.new_bucket(&server, 0)?;
+
+    // The mount has its own region for the network, so that it can be parted from the server but not from the bucket.
+    mount.host.machine.state(|machine| machine.region = 1);
+    let file = mount.call(|client| client.open("/late", OpenOptions::write_only()))?;
+    let late_content = content.clone();
+    forks::part(1);
+    thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            mount.call(|_| async move {
+                file.write_at(0, &late_content).await?;
+                file.sync().await?;
+                file.close().await
+            })
+        });
+        server.must(&format!("region set us {options}"))?;
+        forks::reconnect(1);
+        Checked::Ok(writing.join().expect("a writer only waits for its mount")?)
+    })?;
+
+    fleet.buckets[0].delete_blobs();
+    let read = forks::start_reader(&fleet.add_client(0)?)?.read("/late");
+    let is_right = read.as_ref().is_ok_and(|read| *read == content);
+    require(
+        is_right,
+        "a synced file is only in a replaced bucket",
+        format!("{:?}", read.err()),
+    )
 }
 
 /// Revocations that only one region has are reported, and come back with that region.

@@ -47,6 +47,16 @@ pub enum Scenario {
     RegionOnNewServer,
     /// A file is synced under `--sync 1` while one of two buckets is down
     SyncWithFailingBucket,
+    /// A recovery is killed right after its force, while the old voter is only parted
+    KilledRecovery,
+    /// The voter that a recovery has given up comes back with files that only it has
+    ReturnAfterRecovery,
+    /// A learner that is ahead of the survivor is down during a failover
+    SilentLearnerAhead,
+    /// Only the backup in the surviving bucket has a region's last files
+    BackupAhead,
+    /// A mount that is cut off from the nodes uploads a file while its region gets another bucket
+    UploadAcrossNewBucket,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -60,6 +70,11 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::RevocationBeforeFailover => histories::revocation_before_failover(),
         Scenario::RegionOnNewServer => histories::region_on_new_server(),
         Scenario::SyncWithFailingBucket => histories::sync_with_failing_bucket(),
+        Scenario::KilledRecovery => histories::killed_recovery(),
+        Scenario::ReturnAfterRecovery => histories::return_after_recovery(),
+        Scenario::SilentLearnerAhead => histories::silent_learner_ahead(),
+        Scenario::BackupAhead => histories::backup_ahead(),
+        Scenario::UploadAcrossNewBucket => histories::upload_across_new_bucket(),
     }
 }
 

@@ -19,8 +19,10 @@ use serde_json::{Value, json};
 use sim_engine::rng::Rnd;
 use sim_machine::kernel;
 
+use super::operator::heed_warnings;
 use super::world::World;
-use crate::host::{command_of, eventually, items};
+use crate::fleet::REGIONS;
+use crate::host::{command_of, eventually, items, with_json};
 use crate::mount::Mount;
 use crate::report::{self, Checked, Failure, note, require};
 
@@ -62,6 +64,9 @@ pub fn follow_doctor(world: &mut World) -> Checked {
     let began = kernel::now();
     let mut tried = BTreeSet::new();
     loop {
+        if !world.model.lock().losses.is_empty() {
+            return_old_replicas(world)?;
+        }
         let report = doctor(world)?;
         if report["verdict"] == "kept" {
             report::count("clusters that reach kept");
@@ -79,7 +84,8 @@ pub fn follow_doctor(world: &mut World) -> Checked {
         {
             Some(point) if tried.insert(point.to_string()) => apply_remedy(world, point)?,
             Some(point) => require(!is_late, "a remedy does not clear its finding", point)?,
-            None if problems.iter().any(|point| !advice(point).is_empty()) => {
+            // A problem without advice must heal by itself, also beside one that waits for a person.
+            None if !problems.is_empty() && problems.iter().all(|point| !advice(point).is_empty()) => {
                 report::count("clusters that need a person");
                 return Ok(());
             }
@@ -107,6 +113,25 @@ pub fn drop_lost_regions(world: &World) -> Checked {
     Ok(())
 }
 
+/// Gives up what a force has left behind in the living regions, wherever `status` asks for that.
+pub fn return_old_replicas(world: &World) -> Checked {
+    let status = world.operator().run("status")?.said();
+    for region in world.regions.iter().map(|region| REGIONS[*region]) {
+        if !status.contains(&format!("`globalfs region return {region}` to list them")) {
+            continue;
+        }
+        let done = world
+            .operator()
+            .insist(&format!("region return {region} --discard --yes"))?;
+        // The nodes discard a replica by themselves if it has nothing to save.
+        if !done.stderr.contains("none of its nodes answers with an old replica") {
+            done.expect(&[0])?;
+            report::count("returns of old replicas");
+        }
+    }
+    Ok(())
+}
+
 /// After a region's return, the servers restore every promise and finish their moves without a command.
 pub fn heals_alone(world: &World) -> Checked {
     eventually(REPAIR_TIME, || {
@@ -130,12 +155,12 @@ fn advice(point: &Value) -> &str {
     point["remedy"]["advice"].as_str().unwrap_or_default()
 }
 
-/// Runs the commands of a finding's remedy, each of which must succeed. The model gives up all promises first.
+/// Runs the commands of a finding's remedy, each of which must succeed, and may end only the promises that it names.
 fn apply_remedy(world: &World, point: &Value) -> Checked {
     note("doctor", &point["what"]);
-    world.model.lock().withdraw("/");
     for line in items(&point["remedy"]["commands"]).filter_map(Value::as_str) {
-        let mut done = world.operator().insist(line)?;
+        let mut done = world.operator().insist(&with_json(line))?;
+        heed_warnings(world, &done);
         // An interrupted command may have become impossible, so `doctor` also offers to give it up.
         if done.code != 0
             && let Some(other) = advice(point).split('`').find(|part| part.contains("--forget"))

@@ -77,6 +77,8 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         return Ok(());
     }
     checks::read_through_old_mounts(world)?;
+    // A learner that was silent during the failover may have been ahead of the survivor.
+    checks::return_old_replicas(world)?;
     expect_writes(world)?;
 
     if random.chance(700) {
@@ -227,8 +229,8 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     while let Some(node) = silent_node(&saving.stderr).filter(|node| servers.iter().all(|host| host.name != *node)) {
         world
             .operator()
-            .insist(&format!("node remove {node} --lost"))?
-            .expect(&[0])?;
+            .insist_until(&format!("node remove {node} --lost"), |done| done.code == 6)?
+            .expect(&[0, 6])?;
         let removed = node.to_owned();
         saving = world.operator().insist_until(&saving_line, has_returned)?;
         require(

@@ -14,6 +14,7 @@ mod conditions;
 pub mod forks;
 mod imports;
 mod lake;
+pub mod ledger;
 mod losses;
 mod model;
 mod operator;
@@ -52,7 +53,7 @@ const SHARING_STREAM: u64 = 1002;
 const SHARING_STEP: usize = 101;
 /// The stream of the step in `forks`.
 const FORK_STREAM: u64 = 1003;
-/// As `IMPORTS_STEP`, for that step. It leaves no usable cluster, and so follows the final checks.
+/// As `IMPORTS_STEP`, for that step. It needs a whole cluster, and so follows the final checks.
 const FORK_STEP: usize = 102;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
@@ -181,10 +182,13 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     checks::follow_doctor(&mut world)?;
     checks::read_files(&mut world)?;
     checks::origins(&world)?;
+    if shares_cache {
+        sharing::read_without_faults(&world)?;
+    }
 
     if is_chosen(FORK_STEP) {
         note("", format_args!("---- step {FORK_STEP}"));
-        forks::give_up_living_servers(&mut world, &mut Rnd::new(seed, FORK_STREAM))?;
+        forks::begin_new_history(&mut world, &mut Rnd::new(seed, FORK_STREAM))?;
     }
     Ok(())
 }

@@ -282,6 +282,18 @@ impl Model {
             .for_each(|(_, file)| file.margin = 0);
     }
 
+    /// Ends the promise that a command has reported as ended. `subject` is its name in `doctor`.
+    pub fn withdraw_subject(&mut self, subject: &str) {
+        let mut trees = Vec::new();
+        for (tree, promise) in &self.promises {
+            // A tree inherits the promise of a directory above it.
+            if promise.subject == subject || tree.starts_with(subject) {
+                trees.push(tree.clone());
+            }
+        }
+        trees.iter().for_each(|tree| self.withdraw(tree));
+    }
+
     pub fn begin_loss(&mut self, kind: &'static str) {
         self.losses.push(kind);
         self.files.retain(|_, file| file.margin > 0);

@@ -16,15 +16,16 @@ use bytes::Bytes;
 use cluster::config::Cluster;
 use cluster::config::topology::Topology;
 use fs_client::Durability;
+use serde_json::Value;
 use sim_engine::rng::Rnd;
 use sim_machine::kernel;
 
-use super::checks;
 use super::commands::{self, Command, Effect};
 use super::model::Promise;
 use super::world::World;
+use super::{checks, forks};
 use crate::fleet::{Fleet, REGIONS};
-use crate::host::{Done, Host, command_of, eventually};
+use crate::host::{Done, Host, command_of, eventually, items, with_json};
 use crate::mount::{Mount, split};
 use crate::report::{self, Checked, require};
 
@@ -189,33 +190,42 @@ pub fn add_server(world: &mut World, random: &mut Rnd) -> Checked {
     }
 }
 
-/// Gives a region a new, empty bucket with `region set`.
+/// Gives a region a new, empty bucket with `region set`, amid whatever conditions and calls there are. The old bucket is
+/// deleted once the command says that it may be.
 pub fn change_bucket(world: &mut World, random: &mut Rnd) -> Checked {
-    if !world.is_calm() {
-        return Ok(());
-    }
     let region = world.region(random);
     let host = world.operator();
     let (bucket, options) = world.fleet.new_bucket(&host, region)?;
-    let line = format!("region set {} {options}", REGIONS[region]);
-    let done = attempt(&host, random, &line)?;
+    let line = format!("region set {} {options} --json", REGIONS[region]);
+    let mut done = attempt(&host, random, &line)?;
     // The scenario must know which bucket the region has, so this command is always finished.
-    let done = if done.code == 0 { done } else { host.insist(&line)? };
+    if done.code != 0 {
+        heed_warnings(world, &done);
+        world.heal();
+        done = host.insist(&line)?;
+    }
 
     heed_warnings(world, &done);
     if matches!(done.code, 0 | 5 | 6) {
         world.earlier_contents[region] = bucket.contents();
-        world.fleet.buckets[region] = bucket;
+        let old_bucket = std::mem::replace(&mut world.fleet.buckets[region], bucket);
+        if done.code == 0 {
+            old_bucket.delete_blobs();
+            report::count("changes of bucket");
+        }
     }
     Ok(())
 }
 
-/// Lowers the model's expectations by the warnings in a command's output. A command may weaken a promise if it says so.
-fn heed_warnings(world: &World, done: &Done) {
-    if ["breaks the promise", "ends the promise"]
-        .iter()
-        .any(|words| done.said().contains(words))
-    {
+/// Lowers the model's expectations by what a command has reported. It may weaken a promise if it says so.
+pub fn heed_warnings(world: &World, done: &Done) {
+    let report = done.json();
+    for subject in items(&report["ended_promises"]).filter_map(Value::as_str) {
+        world.model.lock().withdraw_subject(subject);
+    }
+    // A command that was killed or has failed prints no report, but may have warned and acted before.
+    let warnings = ["breaks the promise", "ends the promise", "ends that promise"];
+    if report.is_null() && warnings.iter().any(|words| done.stderr.contains(words)) {
         world.model.lock().withdraw("/");
     }
     world.model.lock().has_broken_promise |= done.said().contains("breaks the promise");
@@ -311,14 +321,26 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
                 Effect::RemovesNode if done.code == 0 || is_removed_anyway(world, done, &arguments.fill("{local}")) => {
                     drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
                 }
-                // The group's old voters must not come back after a recovery, but here they would. So the run ends.
-                Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => world.is_over = true,
+                Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => outlive_recovery(world)?,
                 _ => {}
             }
         }
     }
     require(!world.fleet.servers.is_empty(), "the last server is removed", &name)?;
     Ok((results.iter().any(|done| done.code == 0) && world.is_calm()).then_some(name))
+}
+
+/// Goes on after a `group recover`, whose old voters come back. Its operator has accepted the loss of any update until
+/// they have heard of it, so only later files are expected.
+fn outlive_recovery(world: &mut World) -> Checked {
+    world.model.lock().withdraw("/");
+    world.heal();
+    sleep(forks::NOTICING);
+    world.await_calls();
+    world.model.lock().begin_loss("a recovery");
+    world.model.lock().end_losses();
+    report::count("recoveries outlived");
+    checks::return_old_replicas(world)
 }
 
 /// Whether a `node remove` that did not end with 0 has taken effect, judged by the topologies that servers have saved.
@@ -345,7 +367,7 @@ fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
 
 /// Runs the lines in order. Returns the result of the first that fails, or else that of the last.
 fn run_lines(world: &World, random: &mut Rnd, lines: &[&str], arguments: &Arguments) -> Checked<Done> {
-    let done = attempt(&world.operator(), random, &arguments.fill(lines[0]))?;
+    let done = attempt(&world.operator(), random, &with_json(&arguments.fill(lines[0])))?;
     heed_warnings(world, &done);
     if done.code != 0 || lines.len() == 1 {
         Ok(done)

@@ -17,7 +17,7 @@ use super::world::World;
 use super::{checks, conditions, work};
 use crate::fleet::{self, Fleet};
 use crate::host::Host;
-use crate::report::{Checked, note, require};
+use crate::report::{self, Checked, note, require};
 
 /// What a restore may lose after `backup verify` has passed, according to the manual.
 const LOSS_MAX: Duration = Duration::from_secs(10);
@@ -30,12 +30,18 @@ pub fn restore(world: &mut World, random: &mut Rnd) -> Checked {
         world.await_calls();
         sleep(CATCH_UP);
     }
+    let mut used_spare = None;
     if random.chance(800) {
         let spare = new_spare(world)?;
         try_beside_cluster(world, random, &spare)?;
+        spare.machine.state(|machine| machine.clock_error_s = 0);
+        used_spare = Some(spare);
     }
     if random.chance(500) {
-        let spare = new_spare(world)?;
+        let spare = match used_spare {
+            Some(spare) if random.chance(500) => spare,
+            _ => new_spare(world)?,
+        };
         replace_cluster(world, random, spare)?;
     }
     Ok(())
@@ -52,13 +58,14 @@ fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool
     if world.fleet.authority.is_some() {
         return Ok(holder.run(&format!("backup restore --yes {option}"))?.code == 0);
     }
-    fs::copy(holder.path("globalfs/recovery"), spare.path("recovery"))?;
-    spare
-        .start(
-            &format!("setup --restore ~/recovery {} {option}", fleet::site(spare)),
-            "",
-        )
-        .becomes_ready()
+    set_up_from(&fs::read(holder.path("globalfs/recovery"))?, spare, option)
+}
+
+/// Runs `setup --restore` with this recovery file. Returns whether the restore has taken place.
+fn set_up_from(recovery: &[u8], spare: &Host, option: &str) -> Checked<bool> {
+    fs::write(spare.path("recovery"), recovery)?;
+    let line = format!("setup --restore ~/recovery {} {option}", fleet::site(spare));
+    spare.start(&line, "").becomes_ready()
 }
 
 /// Tries a restore while the cluster runs, and checks that it is refused.
@@ -115,8 +122,16 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
             world.fleet.servers.push(new);
         }
     }
+    // The file of the first day may be refused. If it is taken, it must bring back as much as the present one.
+    let mut is_restored = false;
+    if let Some(recovery) = world.first_recovery.take()
+        && random.chance(400)
+    {
+        is_restored = set_up_from(&recovery, &spare, "")?;
+        report::count(format!("old recovery files taken: {is_restored}"));
+    }
     require(
-        run(world, &holder, &spare, "")?,
+        is_restored || run(world, &holder, &spare, "")?,
         "a restore fails after `backup verify` has passed",
         &holder.name,
     )?;

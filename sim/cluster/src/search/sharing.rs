@@ -10,7 +10,7 @@ use sim_engine::rng::Rnd;
 
 use super::world::World;
 use crate::mount::Mount;
-use crate::report::{self, Checked, Failure, note};
+use crate::report::{self, Checked, Failure, note, require};
 
 const MOUNTS: usize = 3;
 const FILES: usize = 6;
@@ -45,6 +45,28 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
             mount.process.kill();
         }
     })?);
+    Ok(())
+}
+
+/// Without faults, every read through shared caches must succeed.
+pub fn read_without_faults(world: &World) -> Checked {
+    let files = world.model.lock().files.clone();
+    let template = &world.mounts[0];
+    for _ in 0..MOUNTS {
+        // The mounts stay, so that each later one finds the blobs at its peers.
+        let mount = template.start_again(&template.host)?;
+        let _an_earlier_failure = mount.catch_up();
+        for (path, file) in files.iter().take(FILES) {
+            let read = mount.read(path);
+            let is_right = read.as_ref().is_ok_and(|content| file.contents.contains(content));
+            require(
+                is_right,
+                "a mount that shares its cache fails to read",
+                format!("{path}: {:?}", read.err()),
+            )?;
+            report::count("files read through shared caches");
+        }
+    }
     Ok(())
 }
 

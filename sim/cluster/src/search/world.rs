@@ -45,6 +45,8 @@ pub struct World {
     pub conditions: Vec<Condition>,
     /// What each region's bucket had at some earlier time. A rollback resets the bucket to this.
     pub earlier_contents: Vec<Contents>,
+    /// The recovery file as it was saved before the first step, in a cluster of `setup` that was never restored.
+    pub first_recovery: Option<Vec<u8>>,
     /// The run ends early without a failure: a loss that nothing was promised to survive has left no usable cluster.
     pub is_over: bool,
     /// The operator names a substitute at a failover.
@@ -110,7 +112,9 @@ impl World {
         sleep(Duration::from_secs(2));
 
         let earlier_contents = fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
+        let first_recovery = std::fs::read(fleet.operator().path("globalfs/recovery")).ok();
         Ok(World {
+            first_recovery,
             fleet,
             regions: (0..count).collect(),
             mounts,

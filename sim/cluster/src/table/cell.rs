@@ -281,7 +281,7 @@ impl<'b> Cell<'b> {
         }
         self.said
             .lines()
-            .filter(|line| WARNINGS.iter().any(|word| line.contains(word)))
+            .filter(|line| WARNINGS.iter().any(|words| has_words(line, words)))
             .any(|line| {
                 let mut words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
                 let names_group = ["has", "have"]
@@ -418,6 +418,12 @@ impl<'b> Cell<'b> {
             )
         })
     }
+}
+
+/// Whether the line has these whole words: "sends" does not count as "ends".
+fn has_words(line: &str, words: &str) -> bool {
+    let spaced = line.replace(|c: char| !c.is_alphanumeric(), " ");
+    format!(" {spaced} ").contains(&format!(" {words} "))
 }
 
 fn is_within(path: &str, top: &str) -> bool {

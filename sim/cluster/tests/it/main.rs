@@ -1,6 +1,7 @@
 //! The simulator from outside, because each simulation needs a process.
 #![allow(clippy::unwrap_used)]
 
+mod fresh;
 mod regressions;
 mod replay;
 mod table;

@@ -164,6 +164,15 @@ impl RegionEntry {
 }
 
 impl Cluster {
+    /// See [`Topology::bucket_generation`].
+    pub fn bucket_generation(&self) -> u8 {
+        let regions = self.regions.iter().chain(&self.removed_regions);
+        regions
+            .map(|region| region.history.generation)
+            .max()
+            .unwrap_or_default()
+    }
+
     /// Applies the newest topology that a node on this machine has saved.
     #[must_use]
     pub fn with_saved_topology(self) -> Cluster {

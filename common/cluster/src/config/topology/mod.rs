@@ -40,7 +40,7 @@ pub struct Topology {
     /// The cache nodes. Unlike the others they have no numbers, so a removed one is taken out.
     #[serde(default)]
     pub caches: Vec<CacheEntry>,
-    /// The number that the last failover has claimed. It is also written to the buckets. A process that finds a higher
+    /// The number that the last failover, restore or recovery of `global` has claimed. It is also written to the buckets. A process that finds a higher
     /// number in a bucket has missed a failover, and must delete nothing there.
     #[serde(default)]
     pub epoch: u64,
@@ -137,6 +137,10 @@ pub struct BucketHistory {
     pub replaced: Vec<BucketConfig>,
     /// The present bucket was another region's before.
     pub is_borrowed: bool,
+    /// The [bucket generation](datastore::BlobId::bucket_generation) that the region's last change has begun. All
+    /// regions count in one series. Zero if there was no change, or only by an earlier release.
+    #[serde(default)]
+    pub generation: u8,
 }
 
 /// A region.
@@ -226,6 +230,12 @@ impl Topology {
     /// had later changes.
     pub fn rank(&self) -> (u64, u64) {
         (self.epoch, self.version)
+    }
+
+    /// The generation of the regions' buckets, which each change of bucket raises.
+    pub fn bucket_generation(&self) -> u8 {
+        let generations = self.regions.iter().map(|entry| entry.history.generation);
+        generations.max().unwrap_or_default()
     }
 
     /// Decodes the row of the global group.

@@ -209,6 +209,7 @@ impl Namespace<'_> {
         // that must have it, and unless the file is free of leases and deferred deletes.
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.is_encrypted())
             && !self.is_retired(blob.id)?
+            && !self.has_missed_new_bucket(blob.id.bucket_generation(), |region| places.contains(&region))?
             // Without a policy, the only copy would be in a bucket that was given up.
             && !rows::copies::suspensions(self.store)?.regions.affect(&[blob.id.origin])
             && !is_busy(self.store, node.ino)?

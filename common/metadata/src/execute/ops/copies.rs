@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use multicast::levels::{ENFORCEMENT_LEVEL, IMPORT_RECORDS_LEVEL, REGISTRY_LEVEL};
+use multicast::levels::{BUCKET_GENERATION_LEVEL, ENFORCEMENT_LEVEL, IMPORT_RECORDS_LEVEL, REGISTRY_LEVEL};
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -509,15 +509,22 @@ impl Namespace<'_> {
 
     fn note_report(&mut self, direction: Direction, report: &CopyReport) -> Result<(), Error> {
         let known = self.copies_of(report.blob)?.get(direction.target).copied();
+        let number = if self.level >= BUCKET_GENERATION_LEVEL {
+            report.task_number()
+        } else {
+            report.number
+        };
         // Ignore a report on a task that is done, or has been dropped or replaced since.
-        let Some(slot) = known
-            .and_then(|copy| copy.slot)
-            .filter(|slot| slot.number == report.number)
-        else {
+        let Some(slot) = known.and_then(|copy| copy.slot).filter(|slot| slot.number == number) else {
             return Ok(());
         };
         let copy = self.dequeue(direction, slot)?;
-        if let Some(reason) = report.failure.clone() {
+
+        let mut failure = report.failure.clone();
+        if self.has_missed_new_bucket(report.bucket_generation(), |region| region == direction.target)? {
+            failure.get_or_insert_with(|| "the copy went to the region's former bucket".into());
+        }
+        if let Some(reason) = failure {
             let pause_ms = (PAUSE_FIRST_MS << copy.failures.min(16)).min(PAUSE_MAX_MS);
             let copy = PendingCopy {
                 failures: copy.failures.saturating_add(1),

@@ -13,6 +13,7 @@
 mod access;
 mod batch;
 mod birth;
+mod buckets;
 mod bundle;
 mod catalog;
 mod census;

@@ -21,8 +21,8 @@ use crate::wire::compaction::LoggedFile;
 use crate::wire::contribution::Rank;
 use crate::wire::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::wire::outcome::{Done, Errno, Fact};
-use crate::wire::subvolume::{Amount, Label, growth_by};
-use crate::wire::types::{BlobId, FILE_BYTES_MAX, NodeRef, TimeNs};
+use crate::wire::subvolume::{Amount, growth_by};
+use crate::wire::types::{Attr, BlobRef, FILE_BYTES_MAX, NodeRef, TimeNs};
 use crate::wire::values::{InodeRow, Source};
 
 /// Most pieces that one write may replace, in multiples of `step_rows`.
@@ -107,7 +107,7 @@ impl Namespace<'_> {
         let size_before = row.attr.size;
         let mut size = size_before.max(end_of(base, size_min)?);
         for change in changes {
-            size = size.max(self.check_change(row.attr.label(), base, change)?);
+            size = size.max(self.check_change(&row.attr, base, change)?);
         }
         // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
         let inline: u64 = changes
@@ -223,7 +223,7 @@ impl Namespace<'_> {
     }
 
     /// Validates a change, and returns the file size that it requires.
-    fn check_change(&self, label: Label, base: u64, change: &Change) -> OpResult<u64> {
+    fn check_change(&self, file: &Attr, base: u64, change: &Change) -> OpResult<u64> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;
         match change {
@@ -231,7 +231,7 @@ impl Namespace<'_> {
                 Ok(if bytes.is_empty() { 0 } else { end })
             }
             Change::Blob { source, fresh, .. }
-                if self.level >= ACCESS_LEVEL && source.blob.is_encrypted() != label.is_encrypted() =>
+                if self.level >= ACCESS_LEVEL && source.blob.is_encrypted() != file.label().is_encrypted() =>
             {
                 match fresh {
                     // The client's release cannot encrypt.
@@ -240,7 +240,7 @@ impl Namespace<'_> {
                 }
             }
             Change::Blob { source, fresh, .. } => {
-                self.check_reference(source.blob.id, *fresh)?;
+                self.check_reference(&source.blob, file, *fresh)?;
                 // For imported objects: refuses an import from a closed bucket, and a reference that nobody could read.
                 self.check_slice(&source.blob, *fresh)?;
                 Ok(end)
@@ -250,16 +250,17 @@ impl Namespace<'_> {
     }
 
     /// Refuses a reference to a blob that the collector may delete at any moment: one that has lost its last reference
-    /// here, or is retired. A blob that this group does not know must be `fresh`, that is, uploaded for this update.
-    fn check_reference(&self, blob: BlobId, fresh: bool) -> OpResult<()> {
-        let usable = match self.read::<BlobRow>(&keys::blob(blob))? {
-            None => fresh && !self.is_retired(blob)?,
+    /// here, or is retired. A blob that this group does not know must be `fresh`, that is, uploaded for this update, and
+    /// to the present buckets.
+    fn check_reference(&self, blob: &BlobRef, file: &Attr, fresh: bool) -> OpResult<()> {
+        let usable = match self.read::<BlobRow>(&keys::blob(blob.id))? {
+            None => fresh && !self.is_retired(blob.id)? && !self.may_be_in_former_bucket(blob, file)?,
             Some(row) => row.references > 0,
         };
         if usable {
             Ok(())
         } else {
-            Err(EarlyExit::stale(Fact::BlobGone(blob)))
+            Err(EarlyExit::stale(Fact::BlobGone(blob.id)))
         }
     }
 }

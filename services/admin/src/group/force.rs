@@ -1,0 +1,280 @@
+//! Continues groups without their quorums. `region failover` and `group recover` differ only in what they give up.
+//!
+//! To *force* a group is to make one replica, the *survivor*, its only voter, without consensus. That drops the updates
+//! which the survivor lacks, and the voters that are given up may only be cut off. So each force takes these steps:
+//!
+//! 1. The survivor loads the backup, if that is further ahead.
+//! 2. The command [claims](crate::claim) an epoch against its rivals, and records there where the survivor's log ends.
+//! 3. The survivor takes a ballot above all that the old voters can have.
+//! 4. A [mark](maintenance::succession) in the buckets tells the old voters of that ballot.
+//!
+//! The replicas that are left behind keep what only they have, until `region return` has saved it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::config::topology::KnownLog;
+use cluster::config::{Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::client_failure;
+use futures::future::try_join_all;
+use maintenance::succession;
+use metadata::wire::operate::{Operated, Operation, Refusal};
+use metadata::wire::protocol::Reply;
+use multicast::ids::{Ballot, Incarnation};
+use multicast::safeguard::Safeguard;
+use multicast::{ForceRefused, Level};
+use partition_replica::status::{GroupStatus, ReplicaRole};
+use tokio::time::Instant;
+
+use crate::claim::{Claim, Claimant, Fork, Replica};
+use crate::operator::Operator;
+
+/// A replica that has heard from its primary within this many ms still has one.
+pub const SILENCE_MIN_MS: u64 = 1000;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// How one group is to continue.
+#[derive(Clone)]
+pub struct Force<'a> {
+    /// The group.
+    pub group: &'a Group,
+    /// The node of the survivor.
+    pub from: &'a Node,
+    /// The survivor's status.
+    pub survivor: GroupStatus,
+    /// The members that will follow it. Those that were voters vote again once they have caught up.
+    pub keep: Vec<&'a Node>,
+}
+
+/// The losses that the operator has accepted by name.
+#[derive(Clone, Default)]
+pub struct Waivers {
+    /// The silent nodes whose updates, and whose own failover or recovery, are given up.
+    pub given_up: Vec<String>,
+    /// Continue from the survivors even if the backup is further ahead.
+    pub ignores_backup: bool,
+}
+
+/// The result of [`prepare`].
+pub(crate) struct Prepared {
+    /// The claimed epoch; `None` if there was nothing to claim, or no bucket has taken the claim.
+    pub epoch: Option<u64>,
+    /// The number of log entries that each group's survivor has taken from the backup, by the group's name.
+    pub from_backup: BTreeMap<String, u64>,
+}
+
+impl Force<'_> {
+    /// The end of what the group keeps.
+    pub(crate) fn fork(&self) -> Fork {
+        Fork {
+            group: self.group.id.0,
+            generation: self.survivor.generation.unwrap_or_default(),
+            log: KnownLog {
+                committed: self.survivor.committed_index,
+                end: log_end(&self.survivor),
+            },
+            time_ns: self.survivor.time_ns,
+        }
+    }
+}
+
+/// Takes the steps before the forces, and updates their survivors. `claim` names the winners and what is given up; it
+/// is `None` if an earlier run has made the claim.
+pub(crate) async fn prepare(
+    operator: &Operator<'_>,
+    forces: &mut [Force<'_>],
+    claim: Option<Claim>,
+    waivers: &Waivers,
+) -> Result<Prepared> {
+    let Some(mut claim) = claim else {
+        return Ok(Prepared {
+            epoch: None,
+            from_backup: load_backups(operator, forces, waivers).await?,
+        });
+    };
+    claim.survivors.extend(forces.iter().map(|force| Replica {
+        group: force.group.id.0,
+        node: force.from.id.0,
+        incarnation: force.survivor.incarnation.clone(),
+    }));
+    let mut claimant = Claimant::begin(operator, &waivers.given_up).await;
+    // A rival's backup has its history, which a refused command must not load.
+    claimant.check(&claim).await?;
+
+    let from_backup = load_backups(operator, forces, waivers).await?;
+    claim.forks = forces.iter().map(Force::fork).collect();
+    Ok(Prepared {
+        epoch: claimant.claim(&claim).await?,
+        from_backup,
+    })
+}
+
+async fn load_backups(
+    operator: &Operator<'_>,
+    forces: &mut [Force<'_>],
+    waivers: &Waivers,
+) -> Result<BTreeMap<String, u64>> {
+    if waivers.ignores_backup || !Safeguard::BackupAsReplica.is_on() {
+        return Ok(BTreeMap::new());
+    }
+    let gains = try_join_all(forces.iter().map(|force| load_backup(operator, force))).await?;
+
+    let mut from_backup = BTreeMap::new();
+    for (force, gained_entries) in forces.iter_mut().zip(gains) {
+        if gained_entries == 0 {
+            continue;
+        }
+        let status = operator.replica(force.group.id, force.from.id).await;
+        force.survivor = status
+            .filter(|status| status.role != ReplicaRole::Late)
+            .ok_or_else(|| unanswered(force.from))?;
+        operator.progress.notice(format!(
+            "the backup of group {} was {gained_entries} log entries ahead of {}, which has loaded them",
+            force.group.name, force.from.name
+        ));
+        from_backup.insert(force.group.name.clone(), gained_entries);
+    }
+    Ok(from_backup)
+}
+
+/// Has the survivor load the backup if that is further ahead. Returns the number of entries that it has gained.
+async fn load_backup(operator: &Operator<'_>, Force { group, from, .. }: &Force<'_>) -> Result<u64> {
+    let status = operator.node_status(from.id).await.ok_or_else(|| unanswered(from))?;
+    if status.newest_level < Level::NEWEST.0 {
+        operator.progress.warn(format!(
+            "{} runs an earlier release, and cannot compare its log of group {} with the backup",
+            from.name, group.name
+        ));
+        return Ok(0);
+    }
+
+    loop {
+        let request = Operation::CatchUp { group: group.id };
+        let why = match operator
+            .client
+            .operate(from.id, request)
+            .await
+            .map_err(client_failure)?
+        {
+            Reply::Operated(Operated::CatchingUp) => {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+            Reply::Operated(Operated::CaughtUp(caught_up)) => {
+                // The command has said already which buckets it does not reach itself.
+                tracing::info!(group = group.name, unlisted = ?caught_up.unlisted, "compared the survivor with the backup");
+                return Ok(caught_up.gained_entries);
+            }
+            Reply::Operated(Operated::Refused(refusal)) => refusal.to_string(),
+            other => format!("unexpected reply: {other:?}"),
+        };
+        let problem = format!(
+            "no group was forced, because the backup of group {} may have updates that {} lacks, and cannot be loaded: \
+             {why}. Mend that, or give those updates up with --ignore-backup",
+            group.name, from.name
+        );
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+}
+
+fn unanswered(node: &Node) -> Failure {
+    let problem = format!("node {} does not answer, so no group was forced: try again", node.name);
+    Failure::new(ErrorKind::Unavailable, problem)
+}
+
+/// Forces a group, and waits until the survivor is its primary. Returns false if no bucket has taken the mark yet.
+pub(crate) async fn carry_out(operator: &Operator<'_>, force: &Force<'_>) -> Result<bool> {
+    // The mark follows the force, which a group that lives refuses. It would stop that group for good.
+    request(operator, force).await?;
+    let primary = await_primary(operator, force).await?;
+    let number = Ballot::forces_before(primary.last_ballot_round);
+    Ok(succession::mark_forced(operator.cluster, force.group.id, number).await)
+}
+
+async fn request(operator: &Operator<'_>, force: &Force<'_>) -> Result {
+    let Force {
+        group,
+        from,
+        survivor,
+        keep,
+    } = force;
+    let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
+    let incarnation = incarnation
+        .map_err(|_| Failure::new(ErrorKind::Other, "the surviving replica reports no valid incarnation"))?;
+    let request = Operation::Force {
+        group: group.id,
+        replica: from.id,
+        incarnation,
+        keep: keep.iter().map(|node| node.id).collect(),
+    };
+    // A replica counts on its primary for an election timeout after the last message.
+    let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
+    let reply = loop {
+        let reply = operator
+            .client
+            .operate(from.id, request.clone())
+            .await
+            .map_err(client_failure)?;
+        let hears_primary = matches!(
+            reply,
+            Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives)))
+        );
+        if !hears_primary || Instant::now() >= until {
+            break reply;
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    match reply {
+        Reply::Operated(Operated::Logged(_)) => Ok(()),
+        Reply::Operated(Operated::Refused(refusal)) => Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("group {}: {refusal}; nothing was changed", group.name),
+        )),
+        other => Err(Failure::new(
+            ErrorKind::Other,
+            format!("unexpected reply to the recovery request: {other:?}"),
+        )),
+    }
+}
+
+async fn await_primary(operator: &Operator<'_>, Force { group, from, .. }: &Force<'_>) -> Result<GroupStatus> {
+    let until = Instant::now() + RETRY_TIMEOUT;
+    while Instant::now() < until {
+        let status = operator.replica(group.id, from.id).await;
+        if let Some(primary) = status.filter(|status| status.role == ReplicaRole::Primary) {
+            return Ok(primary);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let problem = format!(
+        "group {} was recovered from {}, but has no primary yet",
+        group.name, from.name
+    );
+    Err(Failure::new(ErrorKind::Unavailable, problem))
+}
+
+/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
+/// abandoned entries.
+pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
+    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
+        let end = |last_ballot_round, last_index| {
+            log_end(&GroupStatus {
+                last_ballot_round,
+                last_index,
+                ..GroupStatus::default()
+            })
+        };
+        assert!(end(3, 90) > end(2, 100));
+        assert!(end(3, 91) > end(3, 90));
+    }
+}
