@@ -7,7 +7,7 @@
 //! A removal may break a tree's promise, which the *judge* (`health::promises`) decides. Such a check holds for one
 //! version of the membership, the `checked_version`, so it is repeated if another change comes first.
 
-mod old_replicas;
+pub(crate) mod old_replicas;
 mod voters;
 
 use std::time::Duration;

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 
 use crate::claim::{Claim, Claimant, Fork, Replica};
 use crate::operator::Operator;
+use crate::operator::old_replicas::log_end;
 
 /// A replica that has heard from its primary within this many ms still has one.
 pub const SILENCE_MIN_MS: u64 = 1000;
@@ -253,28 +254,4 @@ async fn await_primary(operator: &Operator<'_>, Force { group, from, .. }: &Forc
         group.name, from.name
     );
     Err(Failure::new(ErrorKind::Unavailable, problem))
-}
-
-/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
-/// abandoned entries.
-pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
-    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
-        let end = |last_ballot_round, last_index| {
-            log_end(&GroupStatus {
-                last_ballot_round,
-                last_index,
-                ..GroupStatus::default()
-            })
-        };
-        assert!(end(3, 90) > end(2, 100));
-        assert!(end(3, 91) > end(3, 90));
-    }
 }

@@ -13,8 +13,9 @@ use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::{Instant, timeout};
 
-use super::force::{self, Force, Waivers, log_end};
+use super::force::{self, Force, Waivers};
 use crate::claim::{self, Claim, Replica};
+use crate::operator::old_replicas::log_end;
 use crate::operator::{Operator, primary_of};
 use crate::roster;
 

@@ -13,9 +13,9 @@ use multicast::ids::{LogIndex, ReplicaId};
 use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};
 use tokio::time::Instant;
 
-use super::force::log_end;
 use super::recover::complete_statuses;
 use crate::operator::Operator;
+use crate::operator::old_replicas::log_end;
 
 /// How long the group may take to elect a primary and commit the skip.
 const TIMEOUT: Duration = Duration::from_secs(30);

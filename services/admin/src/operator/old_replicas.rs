@@ -3,12 +3,52 @@
 //! Both force a group to continue without some members. Their *old replicas* may have updates that no other node has,
 //! and that only `region return` can save.
 
-use cluster::config::Group;
+use cluster::config::{Cluster, Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use multicast::ids::ReplicaId;
+use partition_replica::status::{GroupStatus, NodeStatus};
 
-use super::Operator;
-use crate::region::old_replicas::old_replicas;
+use super::{Operator, primary_of};
+
+/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
+/// abandoned entries.
+pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
+    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
+}
+
+/// The region's replicas of a group, of the nodes that have answered. The one with the longest log is the first.
+pub(crate) fn replicas_in<'a>(
+    cluster: &'a Cluster,
+    statuses: &[(ReplicaId, NodeStatus)],
+    group: &Group,
+    region: &Region,
+) -> Vec<(&'a Node, GroupStatus)> {
+    let mut replicas = Vec::new();
+    for node in cluster.nodes.iter().filter(|node| node.region == region.name) {
+        let status = statuses.iter().find(|(id, _)| *id == node.id);
+        let mut hosted = status.into_iter().flat_map(|(_, status)| &status.groups);
+        if let Some(replica) = hosted.find(|replica| replica.group == group.id.0) {
+            replicas.push((node, replica.clone()));
+        }
+    }
+    replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
+    replicas
+}
+
+/// The old ones among [`replicas_in`]. None can be told while the group has no primary.
+pub(crate) fn old_replicas<'a>(
+    cluster: &'a Cluster,
+    statuses: &[(ReplicaId, NodeStatus)],
+    group: &Group,
+    region: &Region,
+) -> Vec<(&'a Node, GroupStatus)> {
+    let Some(primary) = primary_of(group.id, statuses) else {
+        return Vec::new();
+    };
+    let mut replicas = replicas_in(cluster, statuses, group, region);
+    replicas.retain(|(node, replica)| replica.is_old_beside(node.id.0, &primary.status));
+    replicas
+}
 
 impl Operator<'_> {
     /// Fails if the node has an old replica of the group, and returns true if there is none to protect. Returns false
@@ -89,5 +129,23 @@ impl Operator<'_> {
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
+        let end = |last_ballot_round, last_index| {
+            log_end(&GroupStatus {
+                last_ballot_round,
+                last_index,
+                ..GroupStatus::default()
+            })
+        };
+        assert!(end(3, 90) > end(2, 100));
+        assert!(end(3, 91) > end(3, 90));
     }
 }

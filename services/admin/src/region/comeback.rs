@@ -32,9 +32,9 @@ use partition_replica::status::GroupStatus;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::old_replicas::{self, may_accept_updates, replicas_in};
+use super::old_replicas::{self, may_accept_updates};
 use super::saving::{Changed, SaveDirectory};
-use crate::group::force::log_end;
+use crate::operator::old_replicas::{log_end, replicas_in};
 use crate::operator::{Operator, primary_of};
 use crate::{claim, follow, revocation};
 
@@ -293,14 +293,19 @@ async fn read_old_logs(operator: &Operator<'_>, lost: &Lost, standings: &[Standi
         let fork = lost.known_logs.get(&group.name).map_or(0, |log| log.committed);
         let Dropped {
             is_complete,
-            changes_files,
             snapshots,
             settings,
+            ..
         } = old_replicas::dropped(operator, group, node, fork).await?;
         logs.snapshots.extend(snapshots);
         logs.settings.extend(settings);
-        if changes_files || !is_complete {
-            logs.unread.extend(unread(standing, lost));
+        if let Some(warning) = unread(standing, lost) {
+            // A log often ends with a session's renewal, whose commit the replica has not recorded.
+            let applied = standing.inside.iter().map(|(_, replica)| replica.applied_index).max();
+            let unapplied = old_replicas::dropped(operator, group, node, fork.max(applied.unwrap_or(0))).await?;
+            if unapplied.changes_files || !unapplied.is_complete {
+                logs.unread.push(warning);
+            }
         }
         if !is_complete {
             logs.unread.push(format!(

@@ -1,4 +1,4 @@
-//! Finds the replicas that a force has left behind, and what their logs have beyond the group's.
+//! Finds what the logs of the replicas that a force has left behind have beyond the group's.
 //!
 //! A failover or a recovery *forces* a group: it continues from one replica, the *survivor*, whose last entry is the
 //! *fork*. An *old replica* was not part of that, and may have entries beyond the fork. Its node keeps it until it is
@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use cluster::config::topology::Lost;
-use cluster::config::{Cluster, Group, Node, Region};
+use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::client_failure;
 use metadata::wire::operate::{Dropped, Operated, Operation};
@@ -16,43 +16,9 @@ use multicast::ids::{LogIndex, ReplicaId};
 use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 
 use crate::claim::{self, Fork};
-use crate::group::force::log_end;
-use crate::operator::{Operator, primary_of};
+use crate::operator::Operator;
+use crate::operator::old_replicas::old_replicas;
 use crate::roster;
-
-/// The region's replicas of a group, of the nodes that have answered. The one with the longest log is the first.
-pub(super) fn replicas_in<'a>(
-    cluster: &'a Cluster,
-    statuses: &[(ReplicaId, NodeStatus)],
-    group: &Group,
-    region: &Region,
-) -> Vec<(&'a Node, GroupStatus)> {
-    let mut replicas = Vec::new();
-    for node in cluster.nodes.iter().filter(|node| node.region == region.name) {
-        let status = statuses.iter().find(|(id, _)| *id == node.id);
-        let mut hosted = status.into_iter().flat_map(|(_, status)| &status.groups);
-        if let Some(replica) = hosted.find(|replica| replica.group == group.id.0) {
-            replicas.push((node, replica.clone()));
-        }
-    }
-    replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
-    replicas
-}
-
-/// The old ones among [`replicas_in`]. None can be told while the group has no primary.
-pub(crate) fn old_replicas<'a>(
-    cluster: &'a Cluster,
-    statuses: &[(ReplicaId, NodeStatus)],
-    group: &Group,
-    region: &Region,
-) -> Vec<(&'a Node, GroupStatus)> {
-    let Some(primary) = primary_of(group.id, statuses) else {
-        return Vec::new();
-    };
-    let mut replicas = replicas_in(cluster, statuses, group, region);
-    replicas.retain(|(node, replica)| replica.is_old_beside(node.id.0, &primary.status));
-    replicas
-}
 
 /// Whether a replica may still acknowledge updates, so that its log may grow after it was examined.
 pub(super) fn may_accept_updates(replica: &GroupStatus) -> bool {

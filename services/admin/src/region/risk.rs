@@ -34,8 +34,8 @@ use tokio::time::timeout;
 
 use super::confirm::{Doubts, Reliance, Reliances};
 use super::slices::Unrecorded;
-use crate::group::force::log_end;
 use crate::operator::Operator;
+use crate::operator::old_replicas::log_end;
 use crate::passes::Passes;
 
 /// A replica that has not heard from its primary for this many seconds is cut off.

@@ -18,10 +18,10 @@ use crate::search::ledger::Ledger;
 /// The time in which a mount hears of a change of the topology, and the servers finish a chore.
 const PATIENCE: Duration = Duration::from_mins(2);
 /// The time after which the others know that a server is down.
-const SILENCE: Duration = Duration::from_secs(5);
+pub(super) const SILENCE: Duration = Duration::from_secs(5);
 
 /// Two regions with one server each, and a directory in each.
-fn two_regions() -> Checked<Fleet> {
+pub(super) fn two_regions() -> Checked<Fleet> {
     let mut fleet = Fleet::set_up(&[1, 1], "deadline = '10s'\n", true)?;
     for (region, directory) in ["/us", "/eu"].into_iter().enumerate() {
         let mount = Mount::start(&fleet.add_client(region)?, Durability::Call)?;
@@ -36,7 +36,7 @@ fn side(fleet: &mut Fleet, region: usize) -> Checked<Side> {
     Side::start(fleet, region)?.ok_or_else(|| Failure::new("a region has no server", region))
 }
 
-fn halt(server: &Host) {
+pub(super) fn halt(server: &Host) {
     note(&server.name, "dies");
     server.machine.halt();
     sleep(SILENCE);
@@ -127,6 +127,7 @@ pub fn return_after_recovery() -> Checked {
     ledger.write_until(&eu.mount, "/eu", 6000, kernel::now() + SILENCE);
     us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
     forks::reconnect(1);
+    sleep(PATIENCE);
 
     let returns = forks::return_regions(&fleet, &us.server)?;
     ledger.check_files(&forks::start_reader(&us.mount.host)?, &returns)?;

@@ -7,6 +7,7 @@
 //! it *rests*, and uploads only rarely. A failover's *substitute* is the region that keeps copies in place of the lost
 //! one.
 
+mod failovers;
 mod histories;
 
 use std::thread::sleep;
@@ -57,6 +58,14 @@ pub enum Scenario {
     BackupAhead,
     /// A mount that is cut off from the nodes uploads a file while its region gets another bucket
     UploadAcrossNewBucket,
+    /// A tree gets `--sync` while the other region's learner trails
+    PromiseBesideTrailingLearner,
+    /// The only learner with a region's promised files is down during its failover
+    SilentMemberWithPromisedFiles,
+    /// A mount waits for the copies of a write that a failover discards
+    SyncAcrossFailover,
+    /// A region returns after the cluster has linked a file that both have
+    ReturnAfterLaterChange,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -75,6 +84,10 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::SilentLearnerAhead => histories::silent_learner_ahead(),
         Scenario::BackupAhead => histories::backup_ahead(),
         Scenario::UploadAcrossNewBucket => histories::upload_across_new_bucket(),
+        Scenario::PromiseBesideTrailingLearner => failovers::promise_beside_trailing_learner(),
+        Scenario::SilentMemberWithPromisedFiles => failovers::silent_member_with_promised_files(),
+        Scenario::SyncAcrossFailover => failovers::sync_across_failover(),
+        Scenario::ReturnAfterLaterChange => failovers::return_after_later_change(),
     }
 }
 

@@ -33,11 +33,7 @@ fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
 
 #[test]
 fn fsync_fails_for_a_write_that_a_failover_discards() {
-    expect_safeguard(
-        "--seed 1798841376069027 --steps 3,4,5,7,8",
-        "Generations",
-        "under a promise during the loss",
-    );
+    expect_safeguard("--scenario sync-across-failover", "Generations", "has discarded");
 }
 
 #[test]
@@ -77,9 +73,9 @@ fn two_additions_to_a_policy_both_hold() {
 #[test]
 fn new_promise_is_not_kept_while_learners_trail() {
     expect_safeguard(
-        "--seed 1798841376068923 --steps 0,2,3,4",
+        "--scenario promise-beside-trailing-learner",
         "SpreadLogs",
-        "before `doctor` said kept",
+        "while learners trail",
     );
 }
 
@@ -95,12 +91,16 @@ fn remedies_work_with_two_regions_lost() {
 
 #[test]
 fn return_of_a_region_lists_no_intact_file() {
-    expect_safeguard("--seed 1798871181022326", "KnownUpdates", "has intact");
+    expect_safeguard("--scenario return-after-later-change", "KnownUpdates", "has intact");
 }
 
 #[test]
 fn failover_waits_for_a_silent_member() {
-    expect_safeguard("--seed 731502 --steps 0,1,9,10", "SilentMembers", "under a promise");
+    expect_safeguard(
+        "--scenario silent-member-with-promised-files",
+        "SilentMembers",
+        "neither kept nor saved",
+    );
 }
 
 #[test]
