@@ -358,10 +358,8 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
     fs::remove_dir_all(cluster.bucket("eu")).unwrap();
     fs::create_dir(cluster.bucket("eu")).unwrap();
 
-    assert_eq!(
-        json(&cluster, &RESTORE)["queued_copies"],
-        serde_json::json!({ "eu": 2 })
-    );
+    let report = json(&cluster, &RESTORE);
+    assert_eq!(report["queued_copies"], serde_json::json!({ "eu": 2 }), "{report}");
     assert!(exists(&cluster.data().join("tls/client.laptop.key")));
     cluster.start_anew();
     let _cache = Service::start(&cluster, "us-c1", &["cache", "--name", "us-c1"]);

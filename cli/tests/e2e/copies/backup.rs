@@ -37,12 +37,13 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
     cluster.start_node("eu-1");
     // The node was the only voter of the group `eu`, which therefore goes on by itself.
     for group in ["global", "us"] {
-        cluster.globalfs_ok(&["group", "recover", group, "--from", "eu-1", "--yes"]);
+        cluster.globalfs_ok(&["group", "recover", group, "--from", "eu-1", "--yes", "--ignore-backup"]);
     }
     let _empty = Service::start(&cluster, "us-1", &["node", "--name", "us-1", "--initialise"]);
-    for group in ["global", "us", "eu"] {
+    for group in ["global", "eu"] {
         cluster.await_role(group, "us-1", "learner");
     }
+    cluster.await_role("us", "us-1", "voter");
     eventually("a complete and clean check", || {
         cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
     });

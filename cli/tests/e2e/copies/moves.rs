@@ -109,7 +109,9 @@ fn failover_repairs_and_lists_what_was_left_half_done() {
     });
 
     let list = cluster.folder().join("lost.json");
-    let (code, report) = json(&cluster, &format!("region failover eu --yes --list {}", list.display()));
+    // The backup has the other halves.
+    let failover = format!("region failover eu --yes --ignore-backup --list {}", list.display());
+    let (code, report) = json(&cluster, &failover);
     let tree = json!({ "lost": ["/doomed"], "found": [], "repaired": ["/eu/twice", "/us/twice"], "unfinished": null });
     assert_eq!((code, &report["tree"]), (Some(6), &tree));
 

@@ -5,7 +5,7 @@
 //! have been acknowledged. Such a replica therefore leaves service, and *keeps* its state until an operator gives it up.
 
 use multicast::Time;
-use multicast::ids::{Generation, LogIndex};
+use multicast::ids::{Ballot, Generation, LogIndex};
 use multicast::safeguard::Safeguard;
 
 use super::ReplicaCore;
@@ -41,10 +41,14 @@ impl<T: Ticket> ReplicaCore<T> {
 
     /// Decides whether a state of this generation may replace the replica's. If not, the replica keeps its own.
     pub fn admits_copy(&mut self, now: Time, copy: Generation) -> bool {
-        let Some(fork) = copy.fork_from(self.ordering.order().generation().number) else {
+        // The log of a halted replica follows the group into a generation that its state has not reached.
+        let status = self.ordering.status();
+        let logged_generation = Ballot::forces_before(status.last_ballot.round);
+        let own_generation = logged_generation.max(self.ordering.order().generation().number);
+        let Some(fork) = copy.fork_from(own_generation) else {
             return !self.keeps_old_state();
         };
-        let committed = self.ordering.status().committed;
+        let committed = status.committed;
         // A quarantine may be for an entry before the fork that the survivor had from a deposed primary.
         if (committed > LogIndex::ZERO && committed >= fork) || self.quarantine.is_some() {
             self.keep_old_state();

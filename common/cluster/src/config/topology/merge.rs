@@ -88,10 +88,16 @@ impl Topology {
         for group in &file.groups {
             if next.groups.iter().all(|known| known.name != group.name) {
                 let (name, voters) = (group.name.clone(), group.voters.clone());
+                // `global` is older than any topology, and its level says what an upgrade must make up for.
+                let founding_level = if group.id == GroupId::GLOBAL {
+                    file.volume.level
+                } else {
+                    level
+                };
                 let group = GroupEntry {
                     name,
                     voters,
-                    level: level.0,
+                    level: founding_level.0,
                     ..GroupEntry::default()
                 };
                 // Whoever has added the group to the file has chosen its voters.

@@ -27,6 +27,14 @@ fn file(regions: &[&str]) -> Cluster {
 }
 
 #[test]
+fn first_topology_after_an_upgrade_keeps_the_level_at_which_global_was_founded() {
+    let mut old = file(&["us"]);
+    old.volume.level = Level(4);
+    let first = Topology::default().with_file(&old, Level::NEWEST).unwrap();
+    assert_eq!(first.groups[0].level, 4);
+}
+
+#[test]
 fn revocations_of_a_dropped_history_spare_the_servers_that_have_continued() {
     let machine = |name: &str, kind| crate::config::roster::Machine {
         name: name.into(),
