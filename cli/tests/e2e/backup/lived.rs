@@ -353,6 +353,17 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
     }
     cluster.globalfs_ok(&["data", "status", "--wait"]);
     await_backup(&cluster);
+    // That speaks of the best bucket, which may be the one that is lost.
+    for group in 0..3 {
+        let last_segment = |region| {
+            let segment = objects(&cluster.bucket(region), group, ".log").pop()?;
+            Some(segment.file_name()?.to_owned())
+        };
+        let in_eu = last_segment("eu");
+        eventually("the backup in us to catch up", || {
+            (last_segment("us") >= in_eu).then_some(())
+        });
+    }
     drop(cache);
     cluster.lose_machines();
     fs::remove_dir_all(cluster.bucket("eu")).unwrap();
