@@ -25,28 +25,30 @@ pub(crate) struct CatchUps(Mutex<BTreeMap<GroupId, Stage>>);
 
 enum Stage {
     Running,
-    Ended(Result<CaughtUp, String>),
+    /// With the number of the command that has begun it.
+    Ended(u64, Result<CaughtUp, String>),
 }
 
 impl CatchUps {
     /// Begins to load the replica's backup, or tells how far that is.
-    pub(crate) fn poll(shared: &Arc<NodeContext>, replica: Arc<ReplicaHandle>) -> Result<Operated, Refusal> {
+    pub(crate) fn poll(shared: &Arc<NodeContext>, replica: Arc<ReplicaHandle>, run: u64) -> Result<Operated, Refusal> {
         let group = replica.id;
         let mut stages = shared.catch_ups.0.lock();
         match stages.insert(group, Stage::Running) {
             Some(Stage::Running) => return Ok(Operated::CatchingUp),
-            Some(Stage::Ended(result)) => {
+            Some(Stage::Ended(begun_by, result)) if begun_by == run => {
                 stages.remove(&group);
                 return result.map(Operated::CaughtUp).map_err(Refusal::Failed);
             }
-            None => {}
+            // The backup may have grown since another command has looked at it.
+            Some(Stage::Ended(..)) | None => {}
         }
 
         let node = shared.clone();
         let runtime = Handle::current();
         let spawned = shared.copies.spawn(format!("backup-of-{}", group.0), move || {
             let result = catch_up(&node, &replica, &runtime);
-            node.catch_ups.0.lock().insert(group, Stage::Ended(result));
+            node.catch_ups.0.lock().insert(group, Stage::Ended(run, result));
         });
         if let Err(error) = spawned {
             stages.remove(&group);

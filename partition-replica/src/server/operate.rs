@@ -149,8 +149,8 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
                 .map(|found| Operated::Leftovers(Box::new(found)))
                 .ok_or(Refusal::Quarantined)
         }),
-        (Operation::CatchUp { .. }, Some(replica)) => {
-            let polled = CatchUps::poll(shared, replica);
+        (Operation::CatchUp { run, .. }, Some(replica)) => {
+            let polled = CatchUps::poll(shared, replica, run);
             ticket.reply(Reply::Operated(polled.unwrap_or_else(Operated::Refused)));
         }
         (Operation::Dropped { after, .. }, Some(_)) => on_disk(shared, ticket, move |shared| {

@@ -38,7 +38,7 @@ pub struct Claim {
     pub run: u64,
     /// The names of the nodes that are to continue.
     pub winners: BTreeSet<String>,
-    /// The replicas from which groups are forced to continue.
+    /// The replicas from which groups are to continue, with a force or without.
     pub survivors: BTreeSet<Replica>,
     /// The nodes that are given up, with all their replicas.
     pub lost_nodes: BTreeSet<String>,
@@ -105,6 +105,8 @@ impl Claim {
 pub struct Claimant<'a> {
     /// The cluster's buckets that have answered so far, in the order of the regions.
     buckets: Vec<Bucket>,
+    /// The names of the regions whose buckets have answered at the beginning.
+    pub reached_regions: BTreeSet<String>,
     /// The epoch of the command's topology, which includes what earlier claims have done.
     epoch: u64,
     /// The names of the nodes that answer.
@@ -117,7 +119,14 @@ impl<'a> Claimant<'a> {
     /// Finds the buckets and the nodes that answer.
     pub async fn begin(operator: &Operator<'_>, given_up: &'a [String]) -> Claimant<'a> {
         let (buckets, statuses) = tokio::join!(open_buckets(operator.cluster), operator.statuses());
+        let mut reached_regions = BTreeSet::new();
+        for (region, bucket) in operator.cluster.regions.iter().zip(&buckets) {
+            if bucket.is_some() {
+                reached_regions.insert(region.name.clone());
+            }
+        }
         Claimant {
+            reached_regions,
             buckets: buckets.into_iter().flatten().collect(),
             epoch: operator.cluster.epoch,
             answering: statuses.into_iter().map(|(_, status)| status.name).collect(),

@@ -85,8 +85,8 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
     tree.lines().for_each(|line| tell!("{line}"));
     if !unfenced.is_empty() {
         tell!(
-            "no bucket has recorded the recovery yet, so {} would go on taking updates: keep them stopped until a bucket \
-             works again",
+            "{} could go on taking updates, because no bucket has recorded the recovery yet, or an upgrade is unfinished: \
+             keep them stopped until a bucket works and they have this release",
             unfenced.join(", ")
         );
     }

@@ -33,8 +33,9 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
     cluster.kill_for_good(&["us-1"]);
     cluster.start_node("eu-1");
     cluster.start_node("ap-1");
+    // The backup may have the updates that are to be lost.
     let failover = format!(
-        "region failover us --yes --list {}",
+        "region failover us --yes --ignore-backup --list {}",
         cluster.folder().join("lost.json").display()
     );
     eventually("the plan", || {

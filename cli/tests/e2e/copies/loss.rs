@@ -111,7 +111,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     // The others still have this file, so its blob must outlive its removal here.
     fs::remove_file(cluster.path("us", "us/shared")).unwrap();
     let list = cluster.folder().join("lost.json");
-    let failover = format!("region failover us --yes --list {}", list.display());
+    let failover = format!("region failover us --yes --ignore-backup --list {}", list.display());
     eventually("the silence to be long enough", || {
         cluster
             .globalfs(&["region", "failover", "us"])
@@ -226,7 +226,8 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     fs::write(cluster.path("eu", odd), "late").unwrap();
     let list = cluster.folder().join("lost.json");
     let said = eventually("the silence to be long enough", || {
-        let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
+        let line = format!("region failover eu --yes --ignore-backup --list {}", list.display());
+        let failover = cluster.globalfs(&Vec::from_iter(line.split(' ')));
         [Some(0), Some(6)]
             .contains(&failover.status.code())
             .then(|| String::from_utf8(failover.stderr).unwrap())

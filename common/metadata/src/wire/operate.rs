@@ -156,6 +156,8 @@ pub enum Operation {
     CatchUp {
         /// The group.
         group: GroupId,
+        /// A random number of the command, which must not get the result of an interrupted one.
+        run: u64,
     },
     /// Asks what the log of the node's replica has after an entry. Only for nodes that support level 9.
     Dropped {
@@ -171,7 +173,7 @@ pub enum Operation {
 pub struct CaughtUp {
     /// The number of log entries that the replica has gained.
     pub gained_entries: u64,
-    /// The regions whose buckets could not be listed.
+    /// The regions whose buckets have not answered the node.
     pub unlisted: Vec<String>,
 }
 
@@ -231,7 +233,7 @@ impl Operation {
             | Operation::Skip { group, .. }
             | Operation::Leftovers { group, .. }
             | Operation::ForceLevel { group, .. }
-            | Operation::CatchUp { group }
+            | Operation::CatchUp { group, .. }
             | Operation::Dropped { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
             Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,

@@ -1429,7 +1429,10 @@ fn history_formats() -> Vec<u8> {
         failure: None,
     };
     let after = LogIndex(300);
-    let operations = [Operation::CatchUp { group }, Operation::Dropped { group, after }];
+    let operations = [
+        Operation::CatchUp { group, run: 7 },
+        Operation::Dropped { group, after },
+    ];
     let answers = [
         Operated::CatchingUp,
         Operated::CaughtUp(CaughtUp {

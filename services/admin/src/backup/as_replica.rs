@@ -11,6 +11,7 @@ use std::time::Duration;
 use cluster::config::{self, Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Counter;
+use datastore::Bucket;
 use futures::future::join_all;
 use maintenance::backup::archive::Segment;
 use maintenance::backup::names::{self, Content, Name};
@@ -23,8 +24,10 @@ use tokio::time::timeout;
 use super::replay::{self, scratch_failure};
 use super::sources::{Listing, Sources};
 
-/// A bucket that takes longer for the listing is left out. It may have been lost with its region.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
+/// A bucket that takes longer to show its stamp is left out. It may have been lost with its region.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit for the listing of a bucket that has answered.
+const LISTING_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Replays the group's backup in a temporary directory below `scratch`, if that goes further than `log`. Fails if it
 /// does, but cannot be read to its end.
@@ -40,11 +43,11 @@ pub async fn state_beyond(cluster: &Cluster, group: GroupId, log: LogEnd, scratc
     regions.retain(|region| places.insert(place_of(&region.bucket)));
     let attempts = regions
         .iter()
-        .map(|region| timeout(LISTING_TIMEOUT, list(cluster, region, group)));
+        .map(|region| timeout(ANSWER_TIMEOUT, open_own(cluster, region)));
     let mut listings = Vec::new();
     for (region, attempt) in regions.iter().zip(join_all(attempts).await) {
         match attempt {
-            Ok(Ok(listing)) => listings.push(listing),
+            Ok(Ok(bucket)) => listings.push(list(cluster, region, bucket, group).await?),
             Ok(Err(_)) | Err(_) => search.unlisted.push(region.name.clone()),
         }
     }
@@ -88,11 +91,21 @@ pub async fn state_beyond(cluster: &Cluster, group: GroupId, log: LogEnd, scratc
     Ok(search)
 }
 
-/// The group's objects since the cluster's restore. Fails for another cluster's bucket.
-async fn list(cluster: &Cluster, region: &Region, group: GroupId) -> Result<Listing> {
+/// Fails for another cluster's bucket.
+async fn open_own(cluster: &Cluster, region: &Region) -> Result<Bucket> {
     let bucket = succession::open(region).await?;
     bucket.stamp_id(&cluster.owner_of_bucket(region)?).await?;
-    let objects = bucket.list_named(&names::folder_of(group)).await?;
+    Ok(bucket)
+}
+
+/// The group's objects since the cluster's restore.
+async fn list(cluster: &Cluster, region: &Region, bucket: Bucket, group: GroupId) -> Result<Listing> {
+    let listed = timeout(LISTING_TIMEOUT, bucket.list_named(&names::folder_of(group))).await;
+    let Ok(objects) = listed else {
+        let problem = format!("the listing of the bucket of {} takes too long", region.name);
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    };
+    let objects = objects?;
 
     let mut names = BTreeSet::from_iter(objects.iter().filter_map(|(name, _)| Name::parse(name)));
     names.retain(|name| name.lineage.restore == cluster.volume.restored.unwrap_or_default());

@@ -4,13 +4,13 @@
 //! which the survivor lacks, and the voters that are given up may only be cut off. So each force takes these steps:
 //!
 //! 1. The survivor loads the backup, if that is further ahead.
-//! 2. The command [claims](crate::claim) an epoch against its rivals, and records there where the survivor's log ends.
+//! 2. The command *claims* an epoch against its rivals, and records there where the survivor's log ends.
 //! 3. The survivor takes a ballot above all that the old voters can have.
 //! 4. A [mark](maintenance::succession) in the buckets tells the old voters of that ballot.
 //!
 //! The replicas that are left behind keep what only they have, until `region return` has saved it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::config::topology::KnownLog;
@@ -59,6 +59,7 @@ pub struct Waivers {
 }
 
 /// The result of [`prepare`].
+#[derive(Default)]
 pub(crate) struct Prepared {
     /// The claimed epoch; `None` if there was nothing to claim, or no bucket has taken the claim.
     pub epoch: Option<u64>,
@@ -89,10 +90,14 @@ pub(crate) async fn prepare(
     claim: Option<Claim>,
     waivers: &Waivers,
 ) -> Result<Prepared> {
+    if claim.is_none() && forces.is_empty() {
+        return Ok(Prepared::default());
+    }
+    let mut claimant = Claimant::begin(operator, &waivers.given_up).await;
     let Some(mut claim) = claim else {
         return Ok(Prepared {
             epoch: None,
-            from_backup: load_backups(operator, forces, waivers).await?,
+            from_backup: load_backups(operator, forces, waivers, &claimant.reached_regions).await?,
         });
     };
     claim.survivors.extend(forces.iter().map(|force| Replica {
@@ -100,11 +105,10 @@ pub(crate) async fn prepare(
         node: force.from.id.0,
         incarnation: force.survivor.incarnation.clone(),
     }));
-    let mut claimant = Claimant::begin(operator, &waivers.given_up).await;
     // A rival's backup has its history, which a refused command must not load.
     claimant.check(&claim).await?;
 
-    let from_backup = load_backups(operator, forces, waivers).await?;
+    let from_backup = load_backups(operator, forces, waivers, &claimant.reached_regions).await?;
     claim.forks = forces.iter().map(Force::fork).collect();
     Ok(Prepared {
         epoch: claimant.claim(&claim).await?,
@@ -116,11 +120,12 @@ async fn load_backups(
     operator: &Operator<'_>,
     forces: &mut [Force<'_>],
     waivers: &Waivers,
+    reached_regions: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, u64>> {
     if waivers.ignores_backup || !Safeguard::BackupAsReplica.is_on() {
         return Ok(BTreeMap::new());
     }
-    let gains = try_join_all(forces.iter().map(|force| load_backup(operator, force))).await?;
+    let gains = try_join_all(forces.iter().map(|force| load_backup(operator, force, reached_regions))).await?;
 
     let mut from_backup = BTreeMap::new();
     for (force, gained_entries) in forces.iter_mut().zip(gains) {
@@ -140,8 +145,13 @@ async fn load_backups(
     Ok(from_backup)
 }
 
-/// Has the survivor load the backup if that is further ahead. Returns the number of entries that it has gained.
-async fn load_backup(operator: &Operator<'_>, Force { group, from, .. }: &Force<'_>) -> Result<u64> {
+/// Has the survivor load the backup if that is further ahead. Returns the number of entries that it has gained. Fails
+/// if its node misses a bucket that the command has reached.
+async fn load_backup(
+    operator: &Operator<'_>,
+    Force { group, from, .. }: &Force<'_>,
+    reached_regions: &BTreeSet<String>,
+) -> Result<u64> {
     let status = operator.node_status(from.id).await.ok_or_else(|| unanswered(from))?;
     if status.newest_level < Level::NEWEST.0 {
         operator.progress.warn(format!(
@@ -151,8 +161,9 @@ async fn load_backup(operator: &Operator<'_>, Force { group, from, .. }: &Force<
         return Ok(0);
     }
 
+    let run = rand::random();
     loop {
-        let request = Operation::CatchUp { group: group.id };
+        let request = Operation::CatchUp { group: group.id, run };
         let why = match operator
             .client
             .operate(from.id, request)
@@ -165,8 +176,14 @@ async fn load_backup(operator: &Operator<'_>, Force { group, from, .. }: &Force<
             }
             Reply::Operated(Operated::CaughtUp(caught_up)) => {
                 // The command has said already which buckets it does not reach itself.
-                tracing::info!(group = group.name, unlisted = ?caught_up.unlisted, "compared the survivor with the backup");
-                return Ok(caught_up.gained_entries);
+                match caught_up
+                    .unlisted
+                    .iter()
+                    .find(|region| reached_regions.contains(*region))
+                {
+                    Some(region) => format!("the bucket of {region} does not answer that node"),
+                    None => return Ok(caught_up.gained_entries),
+                }
             }
             Reply::Operated(Operated::Refused(refusal)) => refusal.to_string(),
             other => format!("unexpected reply: {other:?}"),

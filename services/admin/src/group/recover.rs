@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::topology;
-use multicast::ids::{GroupId, ReplicaId};
+use multicast::ids::{GroupId, Level, ReplicaId};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::{Instant, timeout};
 
@@ -38,7 +38,8 @@ pub struct Outcome {
     pub last_index: u64,
     /// The number of log entries that the survivor has taken from the backup.
     pub from_backup: u64,
-    /// The names of the voters that were given up, if no bucket has recorded that yet.
+    /// The names of the voters that were given up, if no bucket has recorded that yet, or if they may run the previous
+    /// release.
     pub unfenced: Vec<String>,
 }
 
@@ -132,10 +133,12 @@ pub async fn run(operator: &Operator<'_>, recovery: &Recovery<'_>, waivers: &Wai
         ));
     }
 
+    // The previous release reads no marks of forces.
+    let is_fenced = is_marked && survivor.level >= Level::NEWEST.0;
     Ok(Outcome {
         last_index: force.survivor.last_index,
         from_backup: prepared.from_backup.into_values().sum(),
-        unfenced: if is_marked { Vec::new() } else { lost_voters },
+        unfenced: if is_fenced { Vec::new() } else { lost_voters },
     })
 }
 

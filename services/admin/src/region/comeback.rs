@@ -26,6 +26,7 @@ use metadata::wire::operate::Dropped;
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
+use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use multicast::{Level, Membership};
 use partition_replica::status::GroupStatus;
@@ -123,8 +124,9 @@ pub async fn run(
     let OldLogs {
         snapshots,
         mut settings,
-        unread,
+        mut unread,
     } = read_old_logs(operator, lost, &standings).await?;
+    unread.extend(unknown_groups(operator, region).await);
     if let Some(old) = &topology
         && settings.remove("topology")
     {
@@ -316,6 +318,29 @@ async fn read_old_logs(operator: &Operator<'_>, lost: &Lost, standings: &[Standi
         }
     }
     Ok(logs)
+}
+
+/// A warning for each replica in the region whose group only the dropped history has created.
+async fn unknown_groups(operator: &Operator<'_>, region: &Region) -> Vec<String> {
+    let cluster = operator.cluster;
+    let mut warnings = Vec::new();
+    for node in cluster.nodes.iter().filter(|node| node.region == region.name) {
+        let Some(status) = operator.node_status(node.id).await else {
+            continue;
+        };
+        for replica in &status.groups {
+            let id = GroupId(replica.group);
+            let is_known = cluster.groups.iter().any(|group| group.id == id) || cluster.deleted_groups.contains(&id);
+            if !is_known && replica.applied_index > 0 {
+                warnings.push(format!(
+                    "{} has group {}, which the cluster does not know, so its files cannot be listed or saved. Keep a \
+                     copy of the node's data directory if they matter",
+                    node.name, replica.name
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Names the parts of the topology in which the old replicas differ. The return merges the revocations.

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::rescue::rescue;
 use super::risk::{self, Risk, Standing};
 use super::suspension::Suspension;
-use crate::claim::{self, Claim};
+use crate::claim::{self, Claim, Replica};
 use crate::fsck::tree::{self, Reconciled};
 use crate::group::force::{self, Force, Waivers};
 use crate::operator::Operator;
@@ -317,8 +317,14 @@ fn claim_of(cluster: &Cluster, plan: &Plan<'_>) -> Option<Claim> {
     for node in cluster.nodes.iter().filter(|node| node.region == *lost) {
         claim.lost_nodes.insert(node.name.clone());
     }
-    for (node, _) in plan.risk.standings.iter().flat_map(|standing| &standing.outside) {
+    for (node, replica) in plan.risk.standings.iter().flat_map(|standing| &standing.outside) {
         claim.winners.insert(node.name.clone());
+        // A recovery on the other side may have given up a replica that still has its quorum here.
+        claim.survivors.insert(Replica {
+            group: replica.group,
+            node: node.id.0,
+            incarnation: replica.incarnation.clone(),
+        });
     }
     Some(claim)
 }

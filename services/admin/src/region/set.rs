@@ -32,6 +32,7 @@ use super::rescue::rescue;
 use super::{GRACE, base, chosen_bucket, fate_of, risk, shown};
 use crate::claim::{Claim, Claimant};
 use crate::operator::Operator;
+use crate::operator::old_replicas::old_replicas;
 use crate::usage::{self, Location};
 use crate::{backup, config_file, revocation};
 
@@ -166,6 +167,9 @@ pub async fn bucket(
         ));
     }
     check_fence(operator).await?;
+    if !new.is_forced {
+        check_no_old_replica(operator).await?;
+    }
     let bucket = chosen_bucket(cluster, new.bucket, new.bucket_of)?;
     let moving = moving_with(cluster, region);
     let is_moving = |other: &str| moving.iter().any(|region| region.name == other);
@@ -335,6 +339,25 @@ async fn check_fence(Operator { cluster, client, .. }: &Operator<'_>) -> Result 
             let problem = "nothing was changed, because programs of the previous release could go on writing to the old \
                            bucket: run `globalfs upgrade finish` first";
             return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    Ok(())
+}
+
+/// The blobs of files that only an old replica has would stay in the old bucket, which the operator may then delete.
+async fn check_no_old_replica(operator: &Operator<'_>) -> Result {
+    let cluster = operator.cluster;
+    let statuses = operator.statuses().await;
+    for region in &cluster.regions {
+        for group in &cluster.groups {
+            if let Some((node, _)) = old_replicas(cluster, &statuses, group, region).first() {
+                let problem = format!(
+                    "nothing was changed, because {} may have files of group {} that need the old bucket: run `globalfs \
+                     region return {}` first",
+                    node.name, group.name, region.name
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
         }
     }
     Ok(())

@@ -75,6 +75,45 @@ pub fn rival_failovers() -> Checked {
     forks::expect_one_history(&us, &eu, &directories)
 }
 
+/// The failover would force only the other side's group, but relies on replicas that the recovery has given up.
+pub fn failover_against_recovery() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::part(1);
+
+    let recovery = eu.server.start("group recover us --from eu-1 --yes", "");
+    let deadline = kernel::now() + PATIENCE;
+    while fleet.buckets[1].count_objects("globalfs-epochs") == 0 && kernel::now() < deadline {
+        sleep(Duration::from_millis(10));
+    }
+    let failover = us.server.run(&Side::failover_of(&eu))?;
+    require(
+        forks::has_continued(&recovery.finish()?) != forks::has_continued(&failover),
+        "a failover and a recovery have not exactly one winner",
+        failover.said(),
+    )
+}
+
+/// The files that only the old voter has need the old bucket, so the region must keep that.
+pub fn new_bucket_beside_old_replica() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::part(1);
+    eu.mount.create("/eu/late", mount::content("late", 300_000))?;
+    us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
+    forks::reconnect(1);
+
+    let (_new_bucket, options) = fleet.new_bucket(&us.server, 1)?;
+    let done = us.server.run(&format!("region set eu {options}"))?;
+    require(
+        done.code == 9 && done.stderr.contains("region return eu"),
+        "a change of bucket ignores an old replica",
+        done.said(),
+    )
+}
+
 /// The voter that a recovery gives up is only parted. It stops, also after a reboot without any bucket.
 pub fn recovery_beside_living_voter() -> Checked {
     let mut fleet = two_regions()?;

@@ -66,6 +66,10 @@ pub enum Scenario {
     SyncAcrossFailover,
     /// A region returns after the cluster has linked a file that both have
     ReturnAfterLaterChange,
+    /// One side of a cut recovers a group, while the other fails that side over
+    FailoverAgainstRecovery,
+    /// A region is to get another bucket while one of its nodes keeps an old replica
+    NewBucketBesideOldReplica,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -88,6 +92,8 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::SilentMemberWithPromisedFiles => failovers::silent_member_with_promised_files(),
         Scenario::SyncAcrossFailover => failovers::sync_across_failover(),
         Scenario::ReturnAfterLaterChange => failovers::return_after_later_change(),
+        Scenario::FailoverAgainstRecovery => histories::failover_against_recovery(),
+        Scenario::NewBucketBesideOldReplica => histories::new_bucket_beside_old_replica(),
     }
 }
 

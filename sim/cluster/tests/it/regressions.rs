@@ -201,3 +201,17 @@ fn upload_to_a_replaced_bucket_is_repeated() {
         "only in a replaced bucket",
     );
 }
+
+#[test]
+fn failover_is_refused_beside_a_recovery_on_the_other_side() {
+    expect_safeguard(
+        "--scenario failover-against-recovery",
+        "Claims",
+        "not exactly one winner",
+    );
+}
+
+#[test]
+fn region_keeps_its_bucket_for_the_files_of_an_old_replica() {
+    expect_pass("--scenario new-bucket-beside-old-replica");
+}
