@@ -67,7 +67,9 @@ impl Topology {
                 continue;
             }
             if let Some(other) = next.nodes.iter().find(|known| known.number == node.id.0) {
-                let (file, name, number) = (file.file.display(), &node.name, node.id.0);
+                let file = file.file.display();
+                let name = &node.name;
+                let number = node.id.0;
                 return Err(format!(
                     "{file}: node {name:?} has the number {number}, which belongs to {}: choose another number",
                     other.name
@@ -87,7 +89,8 @@ impl Topology {
 
         for group in &file.groups {
             if next.groups.iter().all(|known| known.name != group.name) {
-                let (name, voters) = (group.name.clone(), group.voters.clone());
+                let name = group.name.clone();
+                let voters = group.voters.clone();
                 // `global` is older than any topology, and its level says what an upgrade must make up for.
                 let founding_level = if group.id == GroupId::GLOBAL {
                     file.volume.level
@@ -213,7 +216,9 @@ impl Cluster {
             let bucket = own.or_else(|| located(&base, entry.bucket.clone()).ok());
             let bucket = bucket.unwrap_or_else(|| entry.bucket.clone());
             let is_closing = entry.closing || entry.removed;
-            let (name, lost, history) = (entry.name.clone(), entry.lost.clone(), entry.history.clone());
+            let name = entry.name.clone();
+            let lost = entry.lost.clone();
+            let history = entry.history.clone();
             (
                 Region {
                     name,
@@ -299,7 +304,8 @@ impl Cluster {
         let rules = topology.rules.iter().map(rule).collect();
 
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
-        let (caches, epoch) = (topology.caches.clone(), topology.epoch);
+        let caches = topology.caches.clone();
+        let epoch = topology.epoch;
         let chosen = (0..)
             .zip(&topology.regions)
             .filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
