@@ -271,7 +271,10 @@ fn holes_read_as_zeros_and_are_found() {
 
 /// How many blobs the buckets hold.
 fn blobs(cluster: &Cluster) -> usize {
-    let mut folders = vec![cluster.data().join("buckets")];
+    // The backup adds objects beside the blobs every few seconds.
+    let buckets = fs::read_dir(cluster.data().join("buckets")).unwrap();
+    let mut folders = Vec::from_iter(buckets.map(|bucket| bucket.unwrap().path().join("blobs")));
+    folders.retain(|folder| folder.exists());
     let mut count = 0;
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
@@ -333,6 +336,7 @@ fn copied_ranges_have_the_content_of_their_time() {
         }
         writer.sync_all().unwrap();
         if !is_reference() && *to == homes[0] {
+            assert!(blobs > 0);
             assert_eq!(self::blobs(&cluster), blobs, "to {}", to.display());
         }
         same_bytes(
