@@ -364,8 +364,13 @@ soak() {
   # Each failure is told with the command that plays it again; its trace is written beside the others.
   half=$(LC_ALL=C awk "BEGIN { print $minutes / 2 }")
   "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$half" --keep-going --traces "$CARGO_TARGET_DIR/soak" || status=$?
-  # In the build in which its lines replay the failures.
-  ./x sim cluster --fresh --minutes "$half" || status=$?
+  # The development build has the planted bugs, and replays the same runs. Here its services are optimised too.
+  local crate optimised=()
+  for crate in admin cluster daemons globalfs health maintenance setup sim-cluster; do
+    optimised+=(--config "profile.dev.package.$crate.opt-level=1")
+  done
+  dev build "${workspace[@]}" "${optimised[@]}" --bin sim-cluster --example delayed_s3
+  "$CARGO_TARGET_DIR/debug/sim-cluster" --fresh --minutes "$half" || status=$?
   return $status
 }
 

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::{Event, Progress};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// The option of a command that may ask before it destroys something.
 #[derive(Debug, Args)]
 pub struct Consent {
-    /// Do not ask on a terminal
+    /// Do not ask
     #[arg(long)]
     yes: bool,
 }
@@ -27,16 +28,35 @@ impl Consent {
     /// As [`on_terminal`]. It asks only where somebody can read the question and answer it, so scripts need no `--yes`.
     pub fn progress(&self, has_bar: bool) -> Progress {
         let progress = on_terminal(has_bar);
-        if self.yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        if self.yes || !can_ask() {
             return progress;
         }
-        progress.asking(|| {
-            let mut answer = String::new();
-            write!(io::stderr(), "Go on? [y/N] ")
-                .and_then(|()| io::stdin().read_line(&mut answer))
-                .is_ok()
-                && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+        progress.asking(ask)
+    }
+
+    /// For a question whose answer no program can guess: without a terminal, the command needs `--yes`.
+    pub fn strict_progress(&self, has_bar: bool) -> Progress {
+        if self.yes || can_ask() {
+            return self.progress(has_bar);
+        }
+        on_terminal(has_bar).asking(|| {
+            let problem = "nothing was changed: check that, and repeat the command with --yes";
+            Err(Failure::new(ErrorKind::Conflict, problem))
         })
+    }
+}
+
+fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+fn ask() -> Result {
+    let mut answer = String::new();
+    let read = write!(io::stderr(), "Go on? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
+    if read.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        Ok(())
+    } else {
+        Err(Failure::new(ErrorKind::Interrupted, "nothing was changed"))
     }
 }
 

@@ -125,3 +125,5 @@ pub const PLANNER_LEVEL: Level = Level(9);
 pub const IMPORT_RECORDS_LEVEL: Level = Level(9);
 /// A blob's name and a copy's report have the generation of the buckets, and groups refuse those of a replaced bucket.
 pub const BUCKET_GENERATION_LEVEL: Level = Level(9);
+/// A client can have a group record an arriving inode whose groups it could not enter into the registry.
+pub const UNREGISTERED_LEVEL: Level = Level(9);

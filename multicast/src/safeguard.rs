@@ -57,6 +57,14 @@ pub enum Safeguard {
     Revocations,
     /// Under `sync`, a blob that was diverted from a failing bucket needs as many copies as any other.
     DivertedCopies,
+    /// A group records the inodes that enter a tree while the registry cannot learn of their groups.
+    Unregistered,
+    /// A survivor hears of its group's earlier forces before it is forced, and so takes a higher number.
+    ForceNumbers,
+    /// A restore asks before it takes a backup that may have been continued in other buckets.
+    OldBackups,
+    /// No stray is deleted while an old replica may need it.
+    OldReplicaBlobs,
 }
 
 impl Safeguard {

@@ -90,11 +90,11 @@ class Network:
         self.token = output if " token " in line else self.token
         return output
 
-    def follow(self, title):
+    def follow(self, title, options=""):
         commands = re.findall(r"(?m)^([\w-]+)# (.*)", MANUAL.split(f"## {title}\n")[1].split("\n## ")[0])
         assert re.search(rf"\[{title}\]\S+ \| {len(commands)} \|", MANUAL)
         for name, line in commands:
-            self.type_in(name, line)
+            self.type_in(name, f"{line} {options}".rstrip())
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def test_writer_sees_no_error_and_the_recovery_file_brings_all_back(network):
     for name in network.hosts.keys() - {"app", "us-1"}:
         network.kill(name)
     (network.host("new").root / "recovery").write_text(saved)
-    network.follow("All servers lost")
+    network.follow("All servers lost", "--yes")
     network.type_in("new", "globalfs token client")
     network.type_in("app", "globalfs join --mount /mnt/new/../globalfs")
     assert app.sh(DIGEST) == digest

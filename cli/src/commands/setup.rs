@@ -62,7 +62,7 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
     // Handles an `--address` that differs from the saved one. A restore may not move an existing server.
     setup::new_address::learn(&site, args.restore.is_none())?;
 
-    let progress = args.consent.progress(!args.site.output.json);
+    let progress = args.consent.strict_progress(!args.site.output.json);
     // `repeated` returns the cluster if this machine is set up already, and `found` founds a new one.
     let cluster = match (
         found::repeated(&site, args.restore.is_some(), &progress)?,

@@ -160,8 +160,10 @@ pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
                 Ok((json!({ "subvolumes": all, "unreachable_groups": silent }), table(&all)))
             }
             Action::Delete { recursive, consent, .. } => {
-                subvolume::delete(client, path, *recursive, &consent.progress(!args.common.json)).await?;
-                Ok((json!({ "path": path }), format!("deleted subvolume {}\n", plain(path))))
+                let progress = consent.progress(!args.common.json);
+                subvolume::delete(client, path, *recursive, &progress).await?;
+                let report = json!({ "path": path, "ended_promises": progress.ended_promises() });
+                Ok((report, format!("deleted subvolume {}\n", plain(path))))
             }
         }
     })

@@ -56,7 +56,7 @@ class EnrolledCluster(Cluster):
     def restore(self, *options: object) -> Node:
         node = self.blank(Node)
         (node.folder / "saved").write_bytes(self.saved_keys[-1])
-        node.start("setup", *self.place(), "--restore", "saved", *options)
+        node.start("setup", *self.place(), "--restore", "saved", "--yes", *options)
         return self.adopt(node)
 
     def place(self) -> list[str]:

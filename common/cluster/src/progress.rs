@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::error::{ErrorKind, Failure, Result};
+use crate::error::Result;
 
 /// One report of a procedure. At most one count is running at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,8 +60,8 @@ impl From<String> for Loss {
 }
 
 type Callback = dyn Fn(Event<'_>) + Send + Sync;
-/// Asks the user whether to go on, and returns true if so.
-type Question = dyn Fn() -> bool + Send + Sync;
+/// Asks the user whether to go on, and fails if not.
+type Question = dyn Fn() -> Result + Send + Sync;
 
 /// A callback for [`Event`]s. The default one drops them.
 #[derive(Clone, Default)]
@@ -82,7 +82,7 @@ impl Progress {
 
     /// Lets `question`, which may block, decide whether a procedure goes on after it has announced losses.
     #[must_use]
-    pub fn asking(self, question: impl Fn() -> bool + Send + Sync + 'static) -> Progress {
+    pub fn asking(self, question: impl Fn() -> Result + Send + Sync + 'static) -> Progress {
         Progress {
             question: Some(Arc::new(question)),
             ..self
@@ -99,10 +99,7 @@ impl Progress {
         };
         // The question blocks, so it runs on another thread: the runtime must keep the procedure's sessions alive
         // meanwhile.
-        match tokio::task::spawn_blocking(move || question()).await? {
-            true => Ok(()),
-            false => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),
-        }
+        tokio::task::spawn_blocking(move || question()).await?
     }
 
     /// Warns of a loss without asking, and remembers its promise for the command's report.

@@ -50,7 +50,8 @@ impl BlobStore {
         for (backend, epoch) in backends.into_iter().zip(epochs) {
             match epoch {
                 Ok(epoch) if epoch > known => {
-                    let reason = "a failover or restore has begun that this process does not know about: see `globalfs region list`";
+                    let reason = "a failover or restore has begun that this process does not know about: see `globalfs region \
+                                  list`, and repeat a failover that was interrupted";
                     return all_fail(bucket_error(
                         &backend,
                         "delete",

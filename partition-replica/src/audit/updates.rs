@@ -166,7 +166,11 @@ pub(super) fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             ..
         } => ("policy", json!({ "source": change.source, "state": change.state })),
         FsOp::Policy {
-            change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_) | PolicyChange::NewBucket { .. },
+            change:
+                PolicyChange::Covered(_)
+                | PolicyChange::Unregistered(_)
+                | PolicyChange::BucketReplaced(_)
+                | PolicyChange::NewBucket { .. },
             ..
         } => return None,
         FsOp::SetData { regions, .. }

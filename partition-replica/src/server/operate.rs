@@ -136,6 +136,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             | Operation::Leftovers { .. }
             | Operation::CatchUp { .. }
             | Operation::Dropped { .. }
+            | Operation::HearForce { .. }
             | Operation::RaiseLevel { .. }
             | Operation::ForceLevel { .. },
             None,
@@ -152,6 +153,10 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
         (Operation::CatchUp { run, .. }, Some(replica)) => {
             let polled = CatchUps::poll(shared, replica, run);
             ticket.reply(Reply::Operated(polled.unwrap_or_else(Operated::Refused)));
+        }
+        (Operation::HearForce { number, .. }, Some(replica)) => {
+            replica.mailbox.push(Input::Forced(number));
+            ticket.reply(Reply::Operated(Operated::Heard));
         }
         (Operation::Dropped { after, .. }, Some(_)) => on_disk(shared, ticket, move |shared| {
             let dropped = dropped::read(&shared.wal, group, after);

@@ -8,6 +8,7 @@ pub mod collect;
 pub mod compactor;
 mod copy_round;
 pub mod mirror;
+pub mod old_replicas;
 pub mod ownership;
 mod pace;
 pub mod refill;

@@ -140,12 +140,8 @@ impl Succession {
         let successor_reads = regions
             .iter()
             .map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
-        let force_reads = regions
-            .iter()
-            .map(|region| timeout(BUCKET_TIMEOUT, read_forces(cluster, region)));
-        let (successors, forces) = join(join_all(successor_reads), join_all(force_reads)).await;
+        let (successors, marks) = join(join_all(successor_reads), marked_forces(cluster, &regions)).await;
 
-        let marks = forces.into_iter().filter_map(|read| read.ok()?.ok()).flatten();
         for (group, number) in marks {
             if Safeguard::ForceMarks.is_on() {
                 let latest = self.forces.entry(group).or_default();
@@ -199,6 +195,24 @@ pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
 /// The same for the replicas that the group's force of this number has left behind.
 pub async fn mark_forced(cluster: &Cluster, group: GroupId, number: u64) -> bool {
     write_mark(cluster, &force_mark_name(cluster, group, number), number).await
+}
+
+/// The number of each group's latest force that the bucket of any of these regions has the mark of. Buckets that fail
+/// are ignored.
+pub async fn marked_forces(cluster: &Cluster, regions: &[&Region]) -> BTreeMap<GroupId, u64> {
+    let reads = regions
+        .iter()
+        .map(|region| timeout(BUCKET_TIMEOUT, read_forces(cluster, region)));
+
+    let mut forces = BTreeMap::new();
+    for read in join_all(reads).await {
+        let Ok(Ok(marks)) = read else { continue };
+        for (group, number) in marks {
+            let latest = forces.entry(group).or_default();
+            *latest = number.max(*latest);
+        }
+    }
+    forces
 }
 
 /// True if some bucket has taken the mark.

@@ -194,7 +194,7 @@ impl Autopilot {
         }
 
         if let Some((observer, _)) = &term.observer
-            && may_have_old_replicas(&answers)
+            && term.old_replicas.is_due(&answers)
             && let Ok(options) = client_options(cluster, &self.node)
         {
             Box::pin(term.old_replicas.tend(cluster, observer, &options)).await;
@@ -269,12 +269,6 @@ impl Autopilot {
         });
         done.unwrap_or(WAITING_PAUSE)
     }
-}
-
-/// Whether some group was forced. Only the nodes' statuses, which cost more, show whether that has left replicas behind.
-fn may_have_old_replicas(answers: &BTreeMap<ReplicaId, Directory>) -> bool {
-    let mut reports = answers.values().flat_map(|directory| &directory.groups);
-    reports.any(|report| report.members.follows_force())
 }
 
 /// How the planner connects. A server that has joined by a token has an operator's certificate. Where the operator hands

@@ -104,6 +104,7 @@ fn recovery_file_restores(archive: &Archive) {
             "setup",
             "--restore",
             "recovery",
+            "--yes",
             "--address",
             &archive.new_server_address(),
         ],

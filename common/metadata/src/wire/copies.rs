@@ -290,7 +290,8 @@ pub struct Obligations {
     pub suspensions: GroupSuspensions,
 }
 
-/// An inode that has got a name in a directory of this group while it lacked that directory's policy.
+/// An inode that has got a name in a directory of this group while it lacked that directory's policy, or while the
+/// registry could not learn of the inode's groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uncovered {
     /// The file or directory.
@@ -332,6 +333,8 @@ pub enum PolicyChange {
         /// The [bucket generation](BlobId::bucket_generation) that the change has begun.
         generation: u8,
     },
+    /// Records an inode as uncovered although it has its policy, because the registry lacks the groups of its tree.
+    Unregistered(Uncovered),
 }
 
 /// The pending copies of one direction.

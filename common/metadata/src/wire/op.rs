@@ -24,7 +24,7 @@ use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, BUCKET_GENERATION_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL,
     ENFORCEMENT_LEVEL, HISTORY_LEVEL, IMPORT_LEVEL, IMPORT_RECORDS_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL,
     NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL,
-    TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    TOPOLOGY_LEVEL, UNREGISTERED_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -713,6 +713,10 @@ impl FsOp {
                 change: PolicyChange::NewBucket { .. },
                 ..
             } => BUCKET_GENERATION_LEVEL,
+            FsOp::Policy {
+                change: PolicyChange::Unregistered(_),
+                ..
+            } => UNREGISTERED_LEVEL,
             FsOp::Policy { .. } => ENFORCEMENT_LEVEL,
             FsOp::RewriteMany { .. } => LOG_FIRST_LEVEL,
             FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,

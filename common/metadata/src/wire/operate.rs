@@ -166,6 +166,13 @@ pub enum Operation {
         /// The last entry that the group has kept through a force.
         after: LogIndex,
     },
+    /// Tells the node's replica of a force that a bucket has the mark of. Only for nodes that support level 9.
+    HearForce {
+        /// The group.
+        group: GroupId,
+        /// The number of the force.
+        number: u64,
+    },
 }
 
 /// The result of [`Operation::CatchUp`].
@@ -235,6 +242,7 @@ impl Operation {
             | Operation::ForceLevel { group, .. }
             | Operation::CatchUp { group, .. }
             | Operation::Dropped { group, .. }
+            | Operation::HearForce { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
             Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,
         }
@@ -269,6 +277,8 @@ pub enum Operated {
     CaughtUp(CaughtUp),
     /// To [`Operation::Dropped`].
     Dropped(Box<Dropped>),
+    /// The replica hears of the force before any later request.
+    Heard,
 }
 
 /// Why nothing was done.

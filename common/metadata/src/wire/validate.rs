@@ -167,6 +167,16 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             ..
         } => Ok(()),
         FsOp::Policy {
+            home,
+            change: PolicyChange::Unregistered(entry),
+        } => {
+            if entry.parent.home == *home {
+                Ok(())
+            } else {
+                Err(Errno::Malformed)
+            }
+        }
+        FsOp::Policy {
             change: PolicyChange::Source(change),
             ..
         } => (1..=SourceObject::SOURCE_BYTES_MAX)

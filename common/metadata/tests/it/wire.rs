@@ -1449,6 +1449,26 @@ fn history_formats() -> Vec<u8> {
     postcard::to_vec(&(new_bucket, report.in_bucket_generation(3), operations, answers)).unwrap()
 }
 
+/// What tells a group of something that it could not see itself.
+fn news_formats() -> Vec<u8> {
+    use metadata::wire::copies::{PolicyChange, Uncovered};
+    let node = |ino, home, kind| NodeRef {
+        ino: InodeId(ino),
+        home: GroupId(home),
+        kind,
+    };
+    let unregistered = PolicyChange::Unregistered(Uncovered {
+        node: node(300, 2, FileKind::File),
+        parent: node(7, 1, FileKind::Directory),
+        is_guest: true,
+    });
+    let force = Operation::HearForce {
+        group: GroupId(1),
+        number: 3,
+    };
+    postcard::to_vec(&(unregistered, force, Operated::Heard)).unwrap()
+}
+
 /// The updates, reads and answers of imports, and the hashes that are stored or compared.
 fn import_formats() -> Vec<Bytes> {
     let tag = Tag::new("etag", Some("id")).unwrap();
@@ -1836,6 +1856,7 @@ fn golden() -> String {
         writeln!(text, "import {}", hex(&bytes)).unwrap();
     }
     writeln!(text, "histories {}", hex(&history_formats())).unwrap();
+    writeln!(text, "news {}", hex(&news_formats())).unwrap();
     text
 }
 

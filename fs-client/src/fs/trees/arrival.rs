@@ -11,8 +11,9 @@
 //! A tenant may set no policy. Where one is lacking, its call fails with `EXDEV`, so that the program copies instead.
 //!
 //! The *registry* in the global group records the protection that was asked for each tree (its *intent*), and the
-//! groups that hold the tree's inodes. Admission updates those records too, but waits only briefly for such an update.
-//! The module `uncovered` has the step after the rename or link.
+//! groups that hold the tree's inodes. Admission updates those records too, but waits only briefly for such an update:
+//! a region must work without `global`. The directory's group then records the inode, so that no promise passes for kept
+//! until the steward has made up for it. The module `uncovered` has the step after the rename or link.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use std::time::Duration;
 use datastore::Region;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use metadata::wire::copies::InodePolicy;
+use metadata::wire::copies::{InodePolicy, Uncovered};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::registry::{GroupIntent, Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
@@ -37,7 +38,7 @@ use crate::fs::{FsResult, log_errno};
 const COPIED_BYTES_MAX: u32 = 64 << 20;
 /// Most inodes whose old policies a failed rename restores. Remembering them takes about 60 bytes each.
 const UNDONE_MAX: usize = 1 << 18;
-/// A rename waits this long for the registry in the global group. The steward's next audit makes up for a timeout.
+/// A rename waits this long for the registry in the global group.
 pub(super) const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
 
 impl<'a> Trees<'a> {
@@ -60,10 +61,20 @@ impl<'a> Trees<'a> {
 
             let admitted = async {
                 self.check_surviving_trees(node, to).await?;
-                self.adopt_directory_policy(node, from, to, replaced).await?;
-                if self.becomes_guest(node, from, to).await? {
+                let mut is_registered = self.adopt_directory_policy(node, from, to, replaced).await?;
+                let is_guest = self.becomes_guest(node, from, to).await?;
+                if is_guest {
                     self.check_replaceable(node, replaced).await?;
-                    self.adopt_group_policy(node, to.home).await?;
+                    is_registered &= self.adopt_group_policy(node, to.home).await?;
+                }
+
+                if !is_registered {
+                    let entry = Uncovered {
+                        node,
+                        parent: to,
+                        is_guest,
+                    };
+                    self.record_unregistered(entry).await?;
                 }
                 Ok(())
             };
@@ -166,18 +177,18 @@ impl<'a> Trees<'a> {
     }
 
     /// Adds the own policy of the directory `to` to `node` and all below it, and records their groups in the intent of
-    /// the tree around `to`.
+    /// the tree around `to`. Returns false if the registry has not taken them in time.
     async fn adopt_directory_policy(
         self,
         node: NodeRef,
         from: Option<NodeRef>,
         to: NodeRef,
         replaced: Option<NodeRef>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let writes = self.fs.writes();
         let wanted = writes.inode_policy(to).await?;
         if wanted.regions.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
 
         // The inode's policy alone says nothing about the inodes below: it may be left from an attempt that has failed
@@ -187,7 +198,7 @@ impl<'a> Trees<'a> {
         let attr = self.fs.attrs().attr(node).await?;
         if attr.label() != self.fs.attrs().attr(to).await?.label() && !attr.is_subvolume_root() {
             // The group will refuse the update, because it crosses a subvolume's border.
-            return Ok(());
+            return Ok(true);
         }
 
         // A directory from another tree is always walked: it may contain exempted parts, and inodes of further groups.
@@ -202,10 +213,11 @@ impl<'a> Trees<'a> {
             // A tenant may set no policy, so it has to copy.
             (false, Some(_)) => return Err(Errno::EXDEV.into()),
         };
-        if groups.iter().any(|group| *group != to.home) {
-            let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(to, &groups)).await;
+        if groups.iter().all(|group| *group == to.home) {
+            return Ok(true);
         }
-        Ok(())
+        let noted = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(to, &groups)).await;
+        Ok(matches!(noted, Ok(Ok(()))))
     }
 
     /// Widens the policy of all that is at or below `top`, and makes the copies for which a writer would wait. Returns
@@ -395,11 +407,12 @@ impl<'a> Trees<'a> {
     }
 
     /// Adds the regions of the policy of `group` to the own policies of `top` and all below it. `group` is that of the
-    /// tree's new directory, and its policy does not reach inodes that live in other groups.
-    pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<()>> {
+    /// tree's new directory, and its policy does not reach inodes that live in other groups. Returns false if the
+    /// registry has not taken their groups in time.
+    pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             if top.home == group || !(Walk::CONTENTS.wants)(top.kind) {
-                return Ok(());
+                return Ok(true);
             }
             let wanted = InodePolicy {
                 regions: self.group_policy(group).await?,
@@ -415,15 +428,16 @@ impl<'a> Trees<'a> {
                 // A tenant may set no policy, so it has to copy.
                 if self.fs.tenancy.is_some() {
                     let is_covered = self.fs.writes().inode_policy(top).await?.covers(&wanted);
-                    return if is_covered { Ok(()) } else { Err(Errno::EXDEV.into()) };
+                    return if is_covered { Ok(true) } else { Err(Errno::EXDEV.into()) };
                 }
 
                 let guests = self.extend_policies(top, &wanted).await?;
                 if let Err(error) = self.note_group_policy(group, &wanted.regions, &guests).await {
-                    tracing::warn!(%group, %error, "the backup may not follow a tree that has entered this group's directory; repeat `globalfs data set` there");
+                    tracing::warn!(%group, %error, "the registry does not know yet of a tree that has entered this group's directory; see `globalfs doctor`");
+                    return Ok(false);
                 }
             }
-            Ok(())
+            Ok(true)
         })
     }
 }

@@ -16,6 +16,7 @@ use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
+use multicast::levels::UNREGISTERED_LEVEL;
 use multicast::safeguard::Safeguard;
 
 use super::arrival::REGISTRY_PATIENCE;
@@ -130,10 +131,24 @@ impl<'a> Trees<'a> {
             registered = noted.unwrap_or(Err(Errno::ETIMEDOUT.into()));
         }
 
-        if is_guest {
-            self.adopt_group_policy(node, parent.home).await?;
+        if is_guest && !self.adopt_group_policy(node, parent.home).await? {
+            registered = Err(Errno::ETIMEDOUT.into());
         }
         Ok(registered)
+    }
+
+    /// Has the directory's group record an inode that has its policies, but whose groups the registry lacks. The judge
+    /// would not look at those groups.
+    pub(super) async fn record_unregistered(self, entry: Uncovered) -> Result<()> {
+        let home = entry.parent.home;
+        // Until an upgrade is finished, only the steward's next audit makes up for it.
+        if self.fs.volume.level(home) < UNREGISTERED_LEVEL || !Safeguard::Unregistered.is_on() {
+            return Ok(());
+        }
+        let change = PolicyChange::Unregistered(entry);
+        let outcome = self.fs.volume.update(FsOp::Policy { home, change }).await?;
+        outcome.map_err(|_| Errno::EIO)?;
+        Ok(())
     }
 
     /// Removes these entries from the uncovered inodes that the group `home` has recorded.

@@ -102,7 +102,7 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
 
-    progress.confirm(doubt_about_moves(&rebuilt)).await?;
+    progress.confirm(predecessor::doubt(&rebuilt).await).await?;
 
     // Nodes that cannot be reached from here may still write their backup.
     let Rebuilt {
@@ -195,18 +195,6 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         old_tls,
         tenants,
     })
-}
-
-/// A change of bucket leaves a record in all buckets that answer. If the cluster had only one, and has left it while that
-/// was down, the old bucket looks exactly as after the loss of all nodes. Only the operator knows when that was.
-fn doubt_about_moves(Rebuilt { sources, findings, .. }: &Rebuilt) -> Option<String> {
-    let [only] = &sources.listed[..] else { return None };
-    Some(format!(
-        "the backup in {} ends at {}. If the cluster was lost later than that, it may have got another bucket with \
-         --force: restore from that one instead",
-        only.config.url,
-        findings.time.as_deref()?
-    ))
 }
 
 /// Names the groups that a failover has taken from a region which is now in use again. Only a planner moves them back.

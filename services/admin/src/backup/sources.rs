@@ -49,7 +49,7 @@ pub(super) struct Sources {
     pub listed: Vec<Source>,
     /// The buckets that cannot be listed, each with its first region and the reason.
     unreachable: BTreeMap<Place, (String, Failure)>,
-    listed_at: Instant,
+    pub listed_at: Instant,
     /// The number of the latest restore that was completed. Restores count from one, and are part of the objects'
     /// names.
     pub restore: u64,

@@ -94,26 +94,34 @@ pub(crate) async fn prepare(
         return Ok(Prepared::default());
     }
     let mut claimant = Claimant::begin(operator, &waivers.given_up).await;
-    let Some(mut claim) = claim else {
-        return Ok(Prepared {
-            epoch: None,
-            from_backup: load_backups(operator, forces, waivers, &claimant.reached_regions).await?,
-        });
-    };
-    claim.survivors.extend(forces.iter().map(|force| Replica {
-        group: force.group.id.0,
-        node: force.from.id.0,
-        incarnation: force.survivor.incarnation.clone(),
-    }));
-    // A rival's backup has its history, which a refused command must not load.
-    claimant.check(&claim).await?;
+    let mut prepared = Prepared::default();
+    let reached_regions = claimant.reached_regions.clone();
+    match claim {
+        None => prepared.from_backup = load_backups(operator, forces, waivers, &reached_regions).await?,
+        Some(mut claim) => {
+            claim.survivors.extend(forces.iter().map(|force| Replica {
+                group: force.group.id.0,
+                node: force.from.id.0,
+                incarnation: force.survivor.incarnation.clone(),
+            }));
+            // A rival's backup has its history, which a refused command must not load.
+            claimant.check(&claim).await?;
 
-    let from_backup = load_backups(operator, forces, waivers, &claimant.reached_regions).await?;
-    claim.forks = forces.iter().map(Force::fork).collect();
-    Ok(Prepared {
-        epoch: claimant.claim(&claim).await?,
-        from_backup,
-    })
+            prepared.from_backup = load_backups(operator, forces, waivers, &reached_regions).await?;
+            claim.forks = forces.iter().map(Force::fork).collect();
+            prepared.epoch = claimant.claim(&claim).await?;
+        }
+    }
+
+    let mut regions = Vec::from_iter(&operator.cluster.regions);
+    regions.retain(|region| reached_regions.contains(&region.name));
+    let marks = succession::marked_forces(operator.cluster, &regions).await;
+    for force in forces {
+        if let Some(number) = marks.get(&force.group.id) {
+            tell_of_earlier_force(operator, force, *number).await?;
+        }
+    }
+    Ok(prepared)
 }
 
 async fn load_backups(
@@ -152,13 +160,13 @@ async fn load_backup(
     Force { group, from, .. }: &Force<'_>,
     reached_regions: &BTreeSet<String>,
 ) -> Result<u64> {
-    let status = operator.node_status(from.id).await.ok_or_else(|| unanswered(from))?;
-    if status.newest_level < Level::NEWEST.0 {
-        operator.progress.warn(format!(
-            "{} runs an earlier release, and cannot compare its log of group {} with the backup",
-            from.name, group.name
-        ));
-        return Ok(0);
+    if !is_upgraded(operator, from).await? {
+        // Only a topology that was read can show that the backup is off.
+        if operator.cluster.backup_key.is_none() && !operator.cluster.is_topology_unknown {
+            return Ok(0);
+        }
+        let why = "that node runs an earlier release, until you restart it with this one";
+        return Err(unloaded(group, from, why));
     }
 
     let run = rand::random();
@@ -188,13 +196,17 @@ async fn load_backup(
             Reply::Operated(Operated::Refused(refusal)) => refusal.to_string(),
             other => format!("unexpected reply: {other:?}"),
         };
-        let problem = format!(
-            "no group was forced, because the backup of group {} may have updates that {} lacks, and cannot be loaded: \
-             {why}. Mend that, or give those updates up with --ignore-backup",
-            group.name, from.name
-        );
-        return Err(Failure::new(ErrorKind::Unavailable, problem));
+        return Err(unloaded(group, from, &why));
     }
+}
+
+fn unloaded(group: &Group, survivor: &Node, why: &str) -> Failure {
+    let problem = format!(
+        "no group was forced, because the backup of group {} may have updates that {} lacks, and cannot be loaded: {why}. \
+         Mend that, or give those updates up with --ignore-backup",
+        group.name, survivor.name
+    );
+    Failure::new(ErrorKind::Unavailable, problem)
 }
 
 fn unanswered(node: &Node) -> Failure {
@@ -209,6 +221,30 @@ pub(crate) async fn carry_out(operator: &Operator<'_>, force: &Force<'_>) -> Res
     let primary = await_primary(operator, force).await?;
     let number = Ballot::forces_before(primary.last_ballot_round);
     Ok(succession::mark_forced(operator.cluster, force.group.id, number).await)
+}
+
+/// The operator may have given up the winners of an earlier force, which the survivor has not noticed yet. Two forces of
+/// one number could not stop each other.
+async fn tell_of_earlier_force(operator: &Operator<'_>, force: &Force<'_>, number: u64) -> Result {
+    let is_known = number <= Ballot::forces_before(force.survivor.last_ballot_round);
+    if is_known || !Safeguard::ForceNumbers.is_on() || !is_upgraded(operator, force.from).await? {
+        return Ok(());
+    }
+
+    let request = Operation::HearForce {
+        group: force.group.id,
+        number,
+    };
+    let reply = operator.client.operate(force.from.id, request).await;
+    match reply.map_err(client_failure)? {
+        Reply::Operated(Operated::Heard) => Ok(()),
+        _ => Err(unanswered(force.from)),
+    }
+}
+
+async fn is_upgraded(operator: &Operator<'_>, node: &Node) -> Result<bool> {
+    let status = operator.node_status(node.id).await.ok_or_else(|| unanswered(node))?;
+    Ok(status.newest_level >= Level::NEWEST.0)
 }
 
 async fn request(operator: &Operator<'_>, force: &Force<'_>) -> Result {

@@ -104,6 +104,16 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
     operator.pin(group).await;
     let is_deleted = operator.remove(group, node.id).await?;
     note_left(operator, group, node, is_deleted);
+
+    if let Ok(region) = operator.cluster.region(&node.region)
+        && region.is_selective
+    {
+        operator.progress.warn(format!(
+            "region {0} gets a learner of group {1} again when it reads there, or when the group needs a third region; \
+             `globalfs region set {0} --follow false` ends that",
+            region.name, group.name
+        ));
+    }
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Loss;
 use fs_client::connect::{client_failure, topology};
-use maintenance_core::promise::Member;
+use maintenance_core::promise::{Facts, Member};
 use metadata::wire::registry::{CommandKind, Intent, Record};
 use multicast::ids::GroupId;
 use serde::Serialize;
@@ -99,10 +99,44 @@ pub async fn run(
     if group.id == GroupId::GLOBAL {
         operator.pin(group).await;
     }
-    command
-        .run(move_voters(operator, file, group, &new))
-        .await
-        .map(|()| report)
+    command.run(move_voters(operator, file, group, &new)).await?;
+    check_new_promises(operator, group, &old).await?;
+    Ok(report)
+}
+
+/// Fails if the move has broken a promise that was made while it ran, and that the operator has therefore not given up.
+///
+/// A promise and a group's members are in different logs. So both commands look again after their own change, and at
+/// least one of them sees the other's.
+async fn check_new_promises(operator: &Operator<'_>, group: &Group, old_voters: &[&Node]) -> Result {
+    let undo = |facts: &mut Facts| {
+        let members = &mut facts.groups.entry(group.id).or_default().members;
+        members.iter_mut().for_each(|member| member.is_voter = false);
+        members.extend(old_voters.iter().map(|node| Member {
+            node: node.id,
+            region: operator.cluster.region_number(&node.region),
+            is_voter: true,
+            is_up: true,
+        }));
+    };
+    let mut breaches = operator.assess().await.past_breaches(undo);
+    let confirmed = operator.progress.ended_promises();
+    breaches.retain(|breach| {
+        breach
+            .promise
+            .as_ref()
+            .is_some_and(|subject| !confirmed.contains(subject))
+    });
+    if breaches.is_empty() {
+        return Ok(());
+    }
+
+    breaches.iter().for_each(|breach| operator.progress.announce(breach));
+    let problem = format!(
+        "group {} has moved, but a promise that was made meanwhile is broken by that: see `globalfs doctor`",
+        group.name
+    );
+    Err(Failure::new(ErrorKind::Incomplete, problem))
 }
 
 async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new: &[&Node]) -> Result {

@@ -219,6 +219,11 @@ impl Job<'_> {
             // Running the command without any work removes the record that the killed run has left.
             if command.is_resumed() {
                 command.run(async { Ok(()) }).await?;
+                self.progress.warn(format!(
+                    "if the interrupted run has made {}, the tenants of subvolumes there may lack their rights: check \
+                     `globalfs tenant list`",
+                    plain_path(plan.target)
+                ));
             }
             return Err(exists(plan.target));
         }

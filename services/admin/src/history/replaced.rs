@@ -279,8 +279,8 @@ impl Replaced {
     }
 
     /// What goes or changes beside the files, each as a sentence.
-    pub(super) fn losses(&self, access: &Access) -> Vec<String> {
-        let mut losses = Vec::new();
+    pub(super) fn losses(&self, access: &Access) -> Vec<Loss> {
+        let mut losses: Vec<Loss> = Vec::new();
         if let Some(
             top @ Node {
                 attr,
@@ -292,15 +292,16 @@ impl Replaced {
         {
             let path = self.path_of(top);
             if source.kind != FileKind::Directory {
-                losses.push(format!(
+                let text = format!(
                     "{path} is a directory with {} files, and a single file replaces it",
                     self.files
-                ));
+                );
+                losses.push(text.into());
             }
             if attr.is_subvolume_root() && source.kind == FileKind::Directory {
                 let gains =
                     |name| format!("tenant {name} gets the files of another subvolume, because it may read {path}");
-                losses.extend(strangers(access, attr, source).into_iter().map(gains));
+                losses.extend(strangers(access, attr, source).into_iter().map(gains).map(Loss::from));
             }
         }
         for node in self
@@ -312,23 +313,20 @@ impl Replaced {
             let has_successor =
                 node.parent.is_none() && node.source.as_ref().is_some_and(|dir| dir.kind == node.attr.kind);
             if !node.attr.is_subvolume_root() || has_successor {
-                losses.push(format!(
-                    "{path} gets a new inode or goes, so mounts of it must be made again"
-                ));
+                losses.push(format!("{path} gets a new inode or goes, so mounts of it must be made again").into());
                 continue;
             }
-            losses.push(format!(
-                "subvolume {path} is deleted, with its quota; mounts of it become empty"
-            ));
+            let text = format!("subvolume {path} is deleted, with its quota; mounts of it become empty");
+            losses.push(Loss::of_promise(path.clone(), text));
             let loses = |name| format!("tenant {name} loses subvolume {path}");
-            losses.extend(tenants_of(access, node.attr.label()).map(loses));
+            losses.extend(tenants_of(access, node.attr.label()).map(loses).map(Loss::from));
         }
         losses
     }
 
     /// One sentence for each subtree whose copy is placed on another group, and so loses its group's data policy. A
     /// tree under `--survive` is not named, because its copy is moved into its group.
-    pub(super) fn changes_of_group(&self, successors: &[Successor], cluster: &Cluster) -> Vec<String> {
+    pub(super) fn changes_of_group(&self, successors: &[Successor], cluster: &Cluster) -> Vec<Loss> {
         let new_placements: HashMap<InodeId, GroupId> = successors
             .iter()
             .filter_map(|successor| Some((successor.replaced?, successor.placement)))
@@ -348,12 +346,13 @@ impl Replaced {
             let is_named_above =
                 parent.is_some_and(|parent| parent.placement == from && new_placements.get(&parent.ino) == Some(&to));
             if !is_named_above {
-                sentences.push(format!(
-                    "{} leaves group {} for group {}, and gets that group's data policy",
-                    self.path_of(node),
+                let path = self.path_of(node);
+                let text = format!(
+                    "{path} leaves group {} for group {}, and gets that group's data policy",
                     cluster.group_name(from),
                     cluster.group_name(to)
-                ));
+                );
+                sentences.push(Loss::of_promise(path, text));
             }
         }
         sentences

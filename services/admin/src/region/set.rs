@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster::config::topology::{RegionEntry, Topology, portable};
-use cluster::config::{Access, Cluster, Follow, Region, located, place_of};
+use cluster::config::{Access, Cluster, Follow, Group, Region, located, place_of};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::{BlobStore, Bucket, BucketConfig};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, topology};
-use maintenance::refill;
 use maintenance::scrub::{Findings, Scrub};
+use maintenance::{old_replicas, refill};
 use maintenance_core::promise::Facts;
 use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
@@ -32,7 +32,6 @@ use super::rescue::rescue;
 use super::{GRACE, base, chosen_bucket, fate_of, risk, shown};
 use crate::claim::{Claim, Claimant};
 use crate::operator::Operator;
-use crate::operator::old_replicas::old_replicas;
 use crate::usage::{self, Location};
 use crate::{backup, config_file, revocation};
 
@@ -167,11 +166,11 @@ pub async fn bucket(
         ));
     }
     check_fence(operator).await?;
+    let moving = moving_with(cluster, region);
     if !new.is_forced {
-        check_no_old_replica(operator).await?;
+        check_no_old_replica(operator, &moving).await?;
     }
     let bucket = chosen_bucket(cluster, new.bucket, new.bucket_of)?;
-    let moving = moving_with(cluster, region);
     let is_moving = |other: &str| moving.iter().any(|region| region.name == other);
     let is_borrowed = match place_of(&bucket) == place_of(&region.bucket) {
         true => region.history.is_borrowed,
@@ -249,7 +248,9 @@ pub async fn bucket(
     let finish = async {
         let switched = file.clone().with_topology(&topology::fetch(client).await?);
         let uninformed = revocation::uninformed_regions(client, &switched).await;
-        fence_old_bucket(operator, &switched, &moving).await?;
+        for group in &switched.groups {
+            fence_old_buckets(client, &switched, group).await?;
+        }
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(
             &Operator {
@@ -345,40 +346,29 @@ async fn check_fence(Operator { cluster, client, .. }: &Operator<'_>) -> Result 
 }
 
 /// The blobs of files that only an old replica has would stay in the old bucket, which the operator may then delete.
-async fn check_no_old_replica(operator: &Operator<'_>) -> Result {
-    let cluster = operator.cluster;
-    let statuses = operator.statuses().await;
-    for region in &cluster.regions {
-        for group in &cluster.groups {
-            if let Some((node, _)) = old_replicas(cluster, &statuses, group, region).first() {
-                let problem = format!(
-                    "nothing was changed, because {} may have files of group {} that need the old bucket: run `globalfs \
-                     region return {}` first",
-                    node.name, group.name, region.name
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-        }
-    }
-    Ok(())
+async fn check_no_old_replica(Operator { cluster, client, .. }: &Operator<'_>, moving: &[&Region]) -> Result {
+    let mut nodes = Vec::from_iter(&cluster.nodes);
+    nodes.retain(|node| moving.iter().any(|region| region.name == node.region));
+    let Some(holder) = old_replicas::holder(client, cluster, &nodes).await else {
+        return Ok(());
+    };
+    let problem = format!("nothing was changed, because the old bucket may still be needed. {holder}");
+    Err(Failure::new(ErrorKind::Conflict, problem))
 }
 
-/// Has all groups refuse further blobs and copies that went to the regions' old bucket. `switched` has the new one.
-async fn fence_old_bucket(operator: &Operator<'_>, switched: &Cluster, regions: &[&Region]) -> Result {
-    let client = operator.client;
-    for group in &switched.groups {
-        for region in regions {
-            let op = FsOp::Policy {
-                home: group.id,
-                change: PolicyChange::NewBucket {
-                    region: region.number,
-                    generation: switched.region(&region.name)?.history.generation,
-                },
-            };
-            if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
-                let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
-                return Err(Failure::new(ErrorKind::Other, problem));
-            }
+/// Has a group refuse further blobs and copies that went to any bucket which the topology has replaced.
+pub(crate) async fn fence_old_buckets(client: &Client, cluster: &Cluster, group: &Group) -> Result {
+    for region in cluster.regions.iter().filter(|region| region.history.generation > 0) {
+        let op = FsOp::Policy {
+            home: group.id,
+            change: PolicyChange::NewBucket {
+                region: region.number,
+                generation: region.history.generation,
+            },
+        };
+        if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
+            let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
+            return Err(Failure::new(ErrorKind::Other, problem));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use std::path::Path;
 
 use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
-use cluster::progress::{Counter, Progress};
+use cluster::progress::{Counter, Loss, Progress};
 use cluster::text::{plain, plain_path};
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::{client_failure, path_failure};
@@ -236,7 +236,7 @@ pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &
 
 /// Describes what is lost with a subvolume, for the user to confirm. The reads are limited in time and may fail,
 /// because deleting a subvolume needs only its own groups, not the global one.
-async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> Vec<String> {
+async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> Vec<Loss> {
     let (shares, history, access) = tokio::join!(
         timeout(PATIENCE, client.shares(label)),
         timeout(PATIENCE, client.history(GroupId::GLOBAL)),
@@ -267,12 +267,15 @@ async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> V
         plain(path),
         access.ok().and_then(|access| access.ok()).unwrap_or_default(),
     );
-    let files = has_files.then(|| format!("subvolume {path} is deleted with {amount}{undo}"));
-    let loses = |name| format!("tenant {name} loses subvolume {path}, and its mounts of it become empty");
-    files
-        .into_iter()
-        .chain(access::tenants_of(&access, label).map(loses))
-        .collect()
+    let mut losses = Vec::new();
+    if has_files {
+        let text = format!("subvolume {path} is deleted with {amount}{undo}");
+        losses.push(Loss::of_promise(path.clone(), text));
+    }
+    for name in access::tenants_of(&access, label) {
+        losses.push(format!("tenant {name} loses subvolume {path}, and its mounts of it become empty").into());
+    }
+    losses
 }
 
 /// Removes a directory with all below it, subvolumes too, if it exists.

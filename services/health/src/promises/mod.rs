@@ -253,8 +253,19 @@ impl<'a> Assessment<'a> {
     pub fn breaches(&self, change: impl FnOnce(&mut Facts)) -> Vec<Loss> {
         let mut after = self.facts.clone();
         change(&mut after);
+        self.breaches_between(&self.facts, &after)
+    }
+
+    /// The same for a change that has been made. `undo` edits a copy of the facts to what they were before.
+    pub fn past_breaches(&self, undo: impl FnOnce(&mut Facts)) -> Vec<Loss> {
+        let mut before = self.facts.clone();
+        undo(&mut before);
+        self.breaches_between(&before, &self.facts)
+    }
+
+    fn breaches_between(&self, before: &Facts, after: &Facts) -> Vec<Loss> {
         let sentence = |one: &Judged| {
-            let reason = wording::reason(self.cluster, &breach(&one.promise, &self.facts, &after)?);
+            let reason = wording::reason(self.cluster, &breach(&one.promise, before, after)?);
             let Report { subject, promise, .. } = self.report(one);
             let text = format!("this breaks the promise that {subject} {promise}: {reason}");
             Some(Loss::of_promise(subject, text))

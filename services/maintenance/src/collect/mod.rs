@@ -31,6 +31,7 @@ use maintenance_core::ownership::CloneDetector;
 use maintenance_core::{Decision, Verdict};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
+use multicast::safeguard::Safeguard;
 use net::wan::Wan;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
@@ -38,6 +39,7 @@ use tokio::runtime::Handle;
 use self::backup_guard::BackupGuard;
 pub use self::sweep::Sweep;
 pub(crate) use self::sweep::sweepers;
+use crate::old_replicas;
 use crate::ownership::{Claims, Proven};
 
 /// Limit for one request to a group or a bucket.
@@ -148,6 +150,19 @@ impl Deleter {
         Ok((gone.len(), problem.or(moving)))
     }
 
+    /// Why blobs that no group knows may still be needed: by an old replica, or by a backup that has stalled.
+    async fn objection_to_strays(&self, client: &Client, cluster: &Cluster) -> Result<Option<String>> {
+        if Safeguard::OldReplicaBlobs.is_on()
+            && let Some(holder) = old_replicas::holder(client, cluster, &Vec::from_iter(&cluster.nodes)).await
+        {
+            return Ok(Some(format!("no stray is deleted, because {holder}")));
+        }
+        if cluster.backup_key.is_none() {
+            return Ok(None);
+        }
+        self.guard.stalled_backup(client).await
+    }
+
     /// Deletes the given blobs that are unreferenced and will stay so. `garbage_of` is the group that lists them as
     /// garbage, if any.
     fn delete_free<'a>(&'a self, garbage_of: Option<GroupId>, blobs: &'a [BlobId]) -> BoxFuture<'a, Result<Deleted>> {
@@ -177,9 +192,10 @@ impl Deleter {
             let verdict = driver::decide(decision, &client, cluster).await;
             let has_free = matches!(&verdict, Ok(Verdict::Delete { free, .. }) if !free.is_empty());
             let has_strays = has_free && garbage_of.is_none();
-            let objection = match has_strays && cluster.backup_key.is_some() {
-                true => self.guard.stalled_backup(&client).await,
-                false => Ok(None),
+            let objection = if has_strays {
+                self.objection_to_strays(&client, cluster).await
+            } else {
+                Ok(None)
             };
             // The ownership of the buckets is proven after the decision and through the same client, so that the proof
             // covers the nodes that have answered.
@@ -195,7 +211,7 @@ impl Deleter {
             if let Ok(mut past) = self.past.lock() {
                 past.push(client.past());
             }
-            // Delete no strays if a backup has stalled (`objection`), or a clone is not ruled out (`doubt_of_strays`).
+            // Delete no strays if something may need them (`objection`), or a clone is not ruled out (`doubt_of_strays`).
             if let Some(problem) = objection?.or_else(|| self.doubt_of_strays(cluster).filter(|_| has_strays)) {
                 return Ok(Deleted {
                     gone: Vec::new(),

@@ -120,3 +120,31 @@ pub fn return_after_later_change() -> Checked {
     }
     Ok(())
 }
+
+/// The linked file stays in a group whose learner in `eu` trails. The judge must learn of that group, although the
+/// registry is out of reach during the link.
+pub fn link_without_global() -> Checked {
+    let mut fleet = Fleet::init(3, "lag = '10s'\n")?;
+    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    mount.make_directories("/eu/tree")?;
+    let operator = fleet.operator();
+    operator.must("group move global --to ap")?;
+    operator.must("data set /eu/tree --tree --regions eu,ap")?;
+    mount.catch_up()?;
+    sleep(SILENCE);
+    stall(0, 1);
+    mount.create("/us/file", CONTENT)?;
+
+    halt(&fleet.servers[2]);
+    mount.link("/us/file", "/eu/tree/file")?;
+    Fleet::boot(&fleet.servers[2]);
+    sleep(Duration::from_secs(20));
+
+    let report = operator.run("doctor --json")?.json();
+    let promise = items(&report["promises"]).find(|promise| promise["subject"] == "/eu/tree");
+    require(
+        promise.is_some_and(|promise| promise["verdict"] != "kept"),
+        "`doctor` overlooks the group of a linked file",
+        &report["promises"],
+    )
+}

@@ -1,11 +1,11 @@
 //! Fixed scenarios in which a failover or a recovery begins a new history, and the old one must neither go on nor be
 //! forgotten.
 
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fs_client::{Durability, Errno, Error, OpenOptions};
+use fs_client::{Durability, Errno, Error};
 use sim_machine::{kernel, network};
 
 use crate::fleet::Fleet;
@@ -22,7 +22,12 @@ pub(super) const SILENCE: Duration = Duration::from_secs(5);
 
 /// Two regions with one server each, and a directory in each.
 pub(super) fn two_regions() -> Checked<Fleet> {
-    let mut fleet = Fleet::set_up(&[1, 1], "deadline = '10s'\n", true)?;
+    two_regions_with("")
+}
+
+/// The same, with further lines of `[timeouts]`.
+fn two_regions_with(timeouts: &str) -> Checked<Fleet> {
+    let mut fleet = Fleet::set_up(&[1, 1], &format!("deadline = '10s'\n{timeouts}"), true)?;
     for (region, directory) in ["/us", "/eu"].into_iter().enumerate() {
         let mount = Mount::start(&fleet.add_client(region)?, Durability::Call)?;
         mount.make_directories(directory)?;
@@ -32,7 +37,7 @@ pub(super) fn two_regions() -> Checked<Fleet> {
     Ok(fleet)
 }
 
-fn side(fleet: &mut Fleet, region: usize) -> Checked<Side> {
+pub(super) fn side(fleet: &mut Fleet, region: usize) -> Checked<Side> {
     Side::start(fleet, region)?.ok_or_else(|| Failure::new("a region has no server", region))
 }
 
@@ -95,25 +100,6 @@ pub fn failover_against_recovery() -> Checked {
     )
 }
 
-/// The files that only the old voter has need the old bucket, so the region must keep that.
-pub fn new_bucket_beside_old_replica() -> Checked {
-    let mut fleet = two_regions()?;
-    let us = side(&mut fleet, 0)?;
-    let eu = side(&mut fleet, 1)?;
-    forks::part(1);
-    eu.mount.create("/eu/late", mount::content("late", 300_000))?;
-    us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
-    forks::reconnect(1);
-
-    let (_new_bucket, options) = fleet.new_bucket(&us.server, 1)?;
-    let done = us.server.run(&format!("region set eu {options}"))?;
-    require(
-        done.code == 9 && done.stderr.contains("region return eu"),
-        "a change of bucket ignores an old replica",
-        done.said(),
-    )
-}
-
 /// The voter that a recovery gives up is only parted. It stops, also after a reboot without any bucket.
 pub fn recovery_beside_living_voter() -> Checked {
     let mut fleet = two_regions()?;
@@ -173,6 +159,71 @@ pub fn return_after_recovery() -> Checked {
     eventually(PATIENCE, || us.server.must("doctor").map(drop))
 }
 
+/// No living group knows the blobs of the old voter's last files. The sweep must keep them all the same.
+pub fn late_return_after_recovery() -> Checked {
+    let mut fleet = two_regions_with("session = '15s'\ncollect = '4s'\nstray = '1m'\n")?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    forks::part(1);
+
+    let ledger = Ledger::default();
+    ledger.write_until(&eu.mount, "/eu", 300_000, kernel::now() + SILENCE);
+    eu.mount.process.kill();
+    us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
+    forks::reconnect(1);
+    sleep(2 * PATIENCE);
+
+    let report = us.server.run("region return eu --save ~/saved --json")?.json();
+    ledger.check_files(&forks::start_reader(&us.mount.host)?, &[report])
+}
+
+/// The second survivor has not seen the first recovery in a bucket. Its own must still stop the first winner.
+pub fn second_recovery() -> Checked {
+    let mut fleet = Fleet::init(3, "deadline = '10s'\n")?;
+    let eu = side(&mut fleet, 1)?;
+    let ap = side(&mut fleet, 2)?;
+    let directories = ["/us".into()];
+    for side in [&eu, &ap] {
+        side.mount.create(&format!("/us/{}", side.server.name), Bytes::new())?;
+    }
+    sleep(SILENCE);
+    ap.server.machine.state(|machine| machine.is_denied = true);
+    halt(&fleet.servers[0]);
+    forks::part(2);
+
+    let operator = fleet.operator();
+    for (region, options) in [(1, "--from eu-1"), (2, "--from ap-1 --give-up eu-1")] {
+        operator.machine.state(|machine| machine.region = region);
+        let line = format!("group recover us {options} --yes --ignore-backup");
+        operator.run(&line)?.expect(&[0, 6])?;
+    }
+    ap.server.machine.state(|machine| machine.is_denied = false);
+    forks::expect_one_history(&eu, &ap, &directories)
+}
+
+/// The return cannot read a group that the cluster does not know, so it must not go on as if all were saved.
+pub fn return_with_unknown_group() -> Checked {
+    let mut fleet = two_regions()?;
+    let us = side(&mut fleet, 0)?;
+    let eu = side(&mut fleet, 1)?;
+    fleet.buckets[1].count_outage(true);
+    forks::part(1);
+    us.server.run("group create late --on us-1")?;
+    halt(&us.server);
+    fleet.buckets[1].count_outage(false);
+
+    let line = format!("{} --ignore-backup", Side::failover_of(&us));
+    eu.server.run(&line)?.expect(&[0, 6])?;
+    Fleet::boot(&us.server);
+    forks::reconnect(1);
+    let done = eu.server.insist("region return us --save ~/saved --yes")?;
+    require(
+        done.code == 9 && done.said().contains("has group late"),
+        "a return drops a group that only the region has",
+        done.said(),
+    )
+}
+
 /// The learner stays a member, and must take no state transfer before the return has saved its files.
 pub fn silent_learner_ahead() -> Checked {
     let mut fleet = Fleet::init(3, "deadline = '10s'\n")?;
@@ -211,43 +262,6 @@ pub fn backup_ahead() -> Checked {
     let us = side(&mut fleet, 0)?;
     let eu = side(&mut fleet, 1)?;
     forks::outlive_only_in_backup(&fleet, &eu, &us)
-}
-
-/// The file is uploaded to the old bucket, and committed when the command has ended. It must be in the new one.
-pub fn upload_across_new_bucket() -> Checked {
-    let mut fleet = Fleet::set_up(&[1], "deadline = '2m'\nsession = '3m'\n", true)?;
-    let server = fleet.servers[0].clone();
-    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
-    let content = mount::content("late", 300_000);
-    mount.create("/late", Bytes::new())?;
-    let (_new_bucket, options) = fleet.new_bucket(&server, 0)?;
-
-    // The mount has its own region for the network, so that it can be parted from the server but not from the bucket.
-    mount.host.machine.state(|machine| machine.region = 1);
-    let file = mount.call(|client| client.open("/late", OpenOptions::write_only()))?;
-    let late_content = content.clone();
-    forks::part(1);
-    thread::scope(|scope| {
-        let writing = scope.spawn(|| {
-            mount.call(|_| async move {
-                file.write_at(0, &late_content).await?;
-                file.sync().await?;
-                file.close().await
-            })
-        });
-        server.must(&format!("region set us {options}"))?;
-        forks::reconnect(1);
-        Checked::Ok(writing.join().expect("a writer only waits for its mount")?)
-    })?;
-
-    fleet.buckets[0].delete_blobs();
-    let read = forks::start_reader(&fleet.add_client(0)?)?.read("/late");
-    let is_right = read.as_ref().is_ok_and(|read| *read == content);
-    require(
-        is_right,
-        "a synced file is only in a replaced bucket",
-        format!("{:?}", read.err()),
-    )
 }
 
 /// Revocations that only one region has are reported, and come back with that region.

@@ -7,6 +7,7 @@
 //! it *rests*, and uploads only rarely. A failover's *substitute* is the region that keeps copies in place of the lost
 //! one.
 
+mod buckets;
 mod failovers;
 mod histories;
 
@@ -70,6 +71,18 @@ pub enum Scenario {
     FailoverAgainstRecovery,
     /// A region is to get another bucket while one of its nodes keeps an old replica
     NewBucketBesideOldReplica,
+    /// A file of another group is linked into a promised tree while `global` is down
+    LinkWithoutGlobal,
+    /// A group is recovered twice, and the first winner is only parted
+    SecondRecovery,
+    /// An upload to a replaced bucket is committed in a group that was created after the change
+    UploadIntoNewGroup,
+    /// A recovery file leads only to the bucket that a forced change has left
+    RestoreAfterForcedBucket,
+    /// The voter that a recovery has given up comes back after the sweep's grace period
+    LateReturnAfterRecovery,
+    /// A region returns with a group that only it has created
+    ReturnWithUnknownGroup,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -87,13 +100,21 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::ReturnAfterRecovery => histories::return_after_recovery(),
         Scenario::SilentLearnerAhead => histories::silent_learner_ahead(),
         Scenario::BackupAhead => histories::backup_ahead(),
-        Scenario::UploadAcrossNewBucket => histories::upload_across_new_bucket(),
+        Scenario::UploadAcrossNewBucket => buckets::upload_across_new_bucket(&[]),
         Scenario::PromiseBesideTrailingLearner => failovers::promise_beside_trailing_learner(),
         Scenario::SilentMemberWithPromisedFiles => failovers::silent_member_with_promised_files(),
         Scenario::SyncAcrossFailover => failovers::sync_across_failover(),
         Scenario::ReturnAfterLaterChange => failovers::return_after_later_change(),
         Scenario::FailoverAgainstRecovery => histories::failover_against_recovery(),
-        Scenario::NewBucketBesideOldReplica => histories::new_bucket_beside_old_replica(),
+        Scenario::NewBucketBesideOldReplica => buckets::new_bucket_beside_old_replica(),
+        Scenario::LinkWithoutGlobal => failovers::link_without_global(),
+        Scenario::SecondRecovery => histories::second_recovery(),
+        Scenario::UploadIntoNewGroup => {
+            buckets::upload_across_new_bucket(&["group create late --on us-1", "place set /work --group late"])
+        }
+        Scenario::RestoreAfterForcedBucket => buckets::restore_after_forced_bucket(),
+        Scenario::LateReturnAfterRecovery => histories::late_return_after_recovery(),
+        Scenario::ReturnWithUnknownGroup => histories::return_with_unknown_group(),
     }
 }
 

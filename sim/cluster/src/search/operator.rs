@@ -311,6 +311,8 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     for (arguments, done) in operators.iter().zip(&results) {
         for effect in command.effects {
             match effect {
+                // The planner gives a region that reads the group another learner, and the command says so.
+                Effect::Lacks(..) if done.stderr.contains("again when it reads there") => {}
                 Effect::Shows(..) | Effect::Lacks(..) if done.code == 0 && is_observable => {
                     check_listing(world, &name, *effect, arguments).unwrap_or_else(report::fail)
                 }

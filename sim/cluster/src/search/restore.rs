@@ -64,7 +64,7 @@ fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool
 /// Runs `setup --restore` with this recovery file. Returns whether the restore has taken place.
 fn set_up_from(recovery: &[u8], spare: &Host, option: &str) -> Checked<bool> {
     fs::write(spare.path("recovery"), recovery)?;
-    let line = format!("setup --restore ~/recovery {} {option}", fleet::site(spare));
+    let line = format!("setup --restore ~/recovery --yes {} {option}", fleet::site(spare));
     spare.start(&line, "").becomes_ready()
 }
 

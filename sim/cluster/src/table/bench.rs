@@ -49,17 +49,24 @@ pub struct Bench {
 }
 
 impl Bench {
-    pub fn start() -> Checked<Bench> {
-        let mut fleet = Fleet::init(3, TIMEOUTS)?;
+    /// Founds the cluster with `setup` and `join`, or else with `init`.
+    pub fn start(uses_setup: bool) -> Checked<Bench> {
+        let mut fleet = if uses_setup {
+            Fleet::set_up(&[1, 1, 1], TIMEOUTS, false)?
+        } else {
+            Fleet::init(3, TIMEOUTS)?
+        };
+        // The operator's machine must outlive `us`.
+        let operator = fleet.authority.as_ref().unwrap_or(&fleet.servers[AP]).clone();
         let bench = Bench {
-            operator: fleet.operator().clone(),
+            operator,
             mount: Mount::start(&fleet.add_client(US)?, Durability::Call)?,
             journal: Mount::start(&fleet.add_client(US)?, Durability::Fsync)?,
             reader: Mount::start(&fleet.add_client(AP)?, Durability::Call)?,
             gateway: Gateway::start(&fleet.add_client(US)?)?,
             fleet: Mutex::new(fleet),
         };
-        // "Found" as in founding: this creates the group.
+        bench.mount.make_directories("/us")?;
         bench.create_surviving_group("us,eu,ap")?;
         Ok(bench)
     }
@@ -113,7 +120,7 @@ impl Bench {
         bucket.reset_to(&Contents::default());
         let cells = each(cells, |cell| cell.check_after_loss());
 
-        let verified = self.operator.run("backup verify --keys ~/globalfs/tls/content.keys")?;
+        let verified = self.operator.run("backup verify")?;
         for cell in each(cells, |cell| cell.check_backup(&verified)) {
             report::count(if cell.fatal_step.is_some() {
                 "interrupted cells"

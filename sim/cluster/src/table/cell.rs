@@ -1,13 +1,14 @@
 //! A cell of the table: one directory tree with one promise, and the checks that the promise still holds.
 //!
 //! A cell named `c001` has the promised tree `/c001/tree`, with the parent `/c001` and the child `/c001/tree/child`. A
-//! command may end the promise only if its output says so and names the path or the cell's group. The path is then
-//! *released*, and the checks skip it.
+//! command may end the promise only if its `ended_promises` name the path or the cell's group. The path is then
+//! *released*, and the checks skip it. A killed command prints no report, so its warnings count instead.
 //!
 //! A *promise* is a protection of the tree, such as copies in a second region. The *action* is the command, or the
 //! calls, that the cell tests against it. A command's *steps* are the points at which it can be interrupted. The
 //! *bench* is the simulated cluster, which in the end loses the region `us`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use fs_client::{Errno, Error, FileKind, OpenOptions};
 use serde::{Deserialize, Serialize};
 
 use super::bench::{AP, Bench, EU, US};
-use crate::host::{Done, items};
+use crate::host::{Done, items, with_json};
 use crate::mount::{self, Mount};
 use crate::report::{self, Checked, Failure, require};
 use crate::steps;
@@ -93,6 +94,8 @@ pub struct Cell<'b> {
     pub tree: String,
     /// All that the cell's commands have printed.
     pub said: String,
+    /// The paths and groups whose promises those commands have ended.
+    pub ended: BTreeSet<String>,
     /// How many steps the last command has taken.
     pub steps: usize,
     /// Whether the action was declined. A killed command does not count as declined.
@@ -122,6 +125,7 @@ impl<'b> Cell<'b> {
             tree: format!("/{name}/tree"),
             name,
             said: String::new(),
+            ended: BTreeSet::new(),
             steps: 0,
             is_refused: false,
             secrets: Vec::new(),
@@ -224,10 +228,10 @@ impl<'b> Cell<'b> {
 
     /// Runs the cell's command, and kills it at `fatal_step`, if set. A refusal is no failure.
     pub fn run(&mut self, line: &str) -> Checked {
-        let command = self.bench.operator.start(&self.expand(line), "");
+        let command = self.bench.operator.start(&with_json(&self.expand(line)), "");
         self.steps = steps::follow(&command, self.fatal_step);
         let done = command.finish()?;
-        self.said += &done.said();
+        self.hear(&done);
         self.is_refused = done.code != 0 && !done.is_killed;
 
         require(
@@ -262,8 +266,8 @@ impl<'b> Cell<'b> {
     /// the command, or be refused as the command would have been.
     pub fn repeat(&mut self, subject: &str) -> Checked {
         for line in self.unfinished(subject)? {
-            let done = self.bench.operator.run(&line)?.expect(&[0, 2, 9])?;
-            self.said += &done.said();
+            let done = self.bench.operator.run(&with_json(&line))?.expect(&[0, 2, 9])?;
+            self.hear(&done);
             require(
                 done.code != 0 || self.unfinished(subject)?.is_empty(),
                 "a repeated command leaves its record",
@@ -273,22 +277,40 @@ impl<'b> Cell<'b> {
         Ok(())
     }
 
-    /// Whether a command's output has said that `path` loses its promise. A command on the parent cannot release a
-    /// promise of `--survive`.
+    /// Notes which promises a command has ended.
+    fn hear(&mut self, done: &Done) {
+        self.said += &done.said();
+        let report = done.json();
+        let reported = items(&report["ended_promises"]).filter_map(|subject| subject.as_str());
+        self.ended.extend(reported.map(String::from));
+        if !done.is_killed {
+            return;
+        }
+
+        let group = format!("group {}", self.name);
+        for line in done.stderr.lines() {
+            if !WARNINGS.iter().any(|words| has_words(line, words)) {
+                continue;
+            }
+            if line.contains(&format!("{group} has")) || line.contains(&format!("{group} have")) {
+                self.ended.insert(group.clone());
+            }
+            let words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
+            self.ended
+                .extend(words.filter(|word| word.starts_with('/')).map(String::from));
+        }
+    }
+
+    /// Whether a command has said that `path` loses its promise. A command on the parent cannot release a promise of
+    /// `--survive`.
     fn is_released(&self, path: &str) -> bool {
         if self.kind == Kind::Survive && self.place == Place::Parent {
             return false;
         }
-        self.said
-            .lines()
-            .filter(|line| WARNINGS.iter().any(|words| has_words(line, words)))
-            .any(|line| {
-                let mut words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
-                let names_group = ["has", "have"]
-                    .iter()
-                    .any(|verb| line.contains(&format!("group {} {verb}", self.name)));
-                names_group || words.any(|top| top.starts_with('/') && is_within(path, top))
-            })
+        let group = format!("group {}", self.name);
+        self.ended
+            .iter()
+            .any(|subject| *subject == group || is_within(path, subject))
     }
 
     /// The files that are still promised.

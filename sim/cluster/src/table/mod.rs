@@ -47,6 +47,15 @@ impl Part {
             .chain((0..ON_TREES.len()).flat_map(|action| Place::ALL.map(|place| Part::OnTrees { action, place })))
     }
 
+    /// The parts take turns between the two ways to found a cluster, so each action on trees meets both.
+    fn is_on_cluster_of_setup(&self) -> bool {
+        let turn = match *self {
+            Part::OnTrees { action, place } => action + place as usize,
+            Part::OnCluster { action, .. } => action,
+        };
+        turn.is_multiple_of(2)
+    }
+
     /// The part that displays as exactly `name`.
     pub fn named(name: &str) -> Option<Part> {
         let Some((whole, step)) = name.split_once(KILLED_AT) else {
@@ -75,7 +84,7 @@ impl fmt::Display for Part {
 }
 
 pub fn play(part: &Part, is_sample: bool) -> Checked {
-    let bench = Bench::start()?;
+    let bench = Bench::start(part.is_on_cluster_of_setup())?;
     let cells = match *part {
         Part::OnTrees { action, place } => change_trees(&bench, &ON_TREES[action], place, is_sample)?,
         Part::OnCluster { action, fatal_step } => change_cluster(&bench, action, fatal_step, is_sample)?,
@@ -153,10 +162,12 @@ fn change_cluster(bench: &Bench, action: usize, fatal_step: Option<usize>, is_sa
     require(!actor.is_refused, "the action is refused", &actor.said)?;
     report::count(format!("accepted: {}", ON_CLUSTERS[action].name));
     let said = actor.said.clone();
+    let ended = actor.ended.clone();
 
     bench.operator.must("data status --wait")?;
     Ok(bench::each(cells, |cell| {
         cell.said.clone_from(&said);
+        cell.ended.clone_from(&ended);
         cell.check_new_files()
     }))
 }

@@ -3,8 +3,9 @@
 use crate::{failures, play};
 
 const SEEDS: usize = 16;
-/// A search whose model expects nothing after a loss would pass whatever the product does.
-const READS_AFTER_LOSS_MIN: u64 = 5;
+/// A search whose model expects nothing after a loss would pass whatever the product does. Two seeds in five read any
+/// such files, so 16 read about 900 on average, and fewer than this about once in a thousand runs.
+const READS_AFTER_LOSS_MIN: u64 = 20;
 
 /// `./x ci` derives the first seed from the commit, so that its verdict on one commit can be repeated.
 #[test]

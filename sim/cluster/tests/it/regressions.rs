@@ -215,3 +215,45 @@ fn failover_is_refused_beside_a_recovery_on_the_other_side() {
 fn region_keeps_its_bucket_for_the_files_of_an_old_replica() {
     expect_pass("--scenario new-bucket-beside-old-replica");
 }
+
+#[test]
+fn judge_learns_of_a_group_that_enters_a_tree_while_global_is_down() {
+    expect_safeguard("--scenario link-without-global", "Unregistered", "overlooks the group");
+}
+
+#[test]
+fn second_recovery_stops_the_winner_of_the_first() {
+    expect_safeguard("--scenario second-recovery", "ForceNumbers", "both sides");
+}
+
+#[test]
+fn new_group_refuses_an_upload_to_a_replaced_bucket() {
+    expect_safeguard(
+        "--scenario upload-into-new-group",
+        "BucketGenerations",
+        "only in a replaced bucket",
+    );
+}
+
+#[test]
+fn restore_asks_before_it_takes_an_old_backup() {
+    expect_safeguard(
+        "--scenario restore-after-forced-bucket",
+        "OldBackups",
+        "without a question",
+    );
+}
+
+#[test]
+fn sweep_keeps_the_blobs_of_an_old_replica() {
+    expect_safeguard(
+        "--scenario late-return-after-recovery",
+        "OldReplicaBlobs",
+        "neither kept nor saved",
+    );
+}
+
+#[test]
+fn return_names_a_group_that_only_the_region_has() {
+    expect_pass("--scenario return-with-unknown-group");
+}

@@ -83,8 +83,8 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
 }
 
 impl Namespace<'_> {
-    /// Changes the group's policy or its suspended regions by compare-and-set, removes `Uncovered` records, or records
-    /// a source's state or a change of bucket.
+    /// Changes the group's policy or its suspended regions by compare-and-set, adds or removes `Uncovered` records, or
+    /// records a source's state or a change of bucket.
     pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
         match change {
             PolicyChange::Replace { expected, regions } => {
@@ -103,6 +103,10 @@ impl Namespace<'_> {
             PolicyChange::Source(change) => self.change_source(change),
             PolicyChange::BucketReplaced(region) => Ok(self.void_claims(*region)?),
             PolicyChange::NewBucket { region, generation } => Ok(self.note_new_bucket(*region, *generation)?),
+            PolicyChange::Unregistered(entry) => {
+                self.put(keys::uncovered(entry), rows::encode(entry))?;
+                Ok(Done::Nothing)
+            }
             PolicyChange::Covered(entries) => {
                 entries
                     .iter()

@@ -7,7 +7,6 @@ use std::path::Path;
 
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::paths::names_directory;
-use cluster::progress::Loss;
 use cluster::text::plain_path;
 use fs_client::{Attr, FileKind};
 use fs_fuse::mounts;
@@ -105,7 +104,7 @@ impl Job<'_> {
         }
         let settings = replaced.lost_settings(past, source, cluster).await.map_err(failed)?;
         progress
-            .confirm(replaced.losses(&access).into_iter().map(Loss::from).chain(settings))
+            .confirm(replaced.losses(&access).into_iter().chain(settings))
             .await?;
         Ok(replaced)
     }
