@@ -65,6 +65,10 @@ pub enum Safeguard {
     OldBackups,
     /// No stray is deleted while an old replica may need it.
     OldReplicaBlobs,
+    /// Nodes repeat the revocations of tenants that a failover has dropped.
+    TenantRevocations,
+    /// A survivor looks for the backup in the buckets that it has not heard of, by the records in those that it knows.
+    BucketRecords,
 }
 
 impl Safeguard {

@@ -135,6 +135,7 @@ impl Fs {
         let blobs = store.map(|store| Blobs::new(store, config));
         let (alive, ended) = watch::channel(());
         let names = names::State::new(config);
+        volume.on_fork(Box::new(names.on_loss()));
         let journaling = (config.settings.durability == Durability::Fsync).then(|| {
             let (on_loss, uploader) = (names.on_loss(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
             Journaling::start(volume.clone(), config, move |loss| {

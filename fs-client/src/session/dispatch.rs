@@ -5,7 +5,7 @@
 //! clock to the *records* after each reply and event. A process that takes the mount over starts from those, and so
 //! reads nothing older than programs have seen.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use client_core::session::{ConnectionId, Expect, Fork, Session};
 use metadata::wire::protocol::{Event, Reply, Request};
@@ -42,6 +42,8 @@ pub struct Dispatcher {
     /// Replies from nodes, by kind.
     pub(super) replies: Counts<{ REPLY_KINDS.len() }>,
     pub(super) tenancy: Option<Arc<Tenancy>>,
+    /// See [`Volume::on_fork`](super::Volume::on_fork).
+    pub(super) on_fork: OnceLock<super::volume::Handler>,
 }
 
 impl Dispatcher {
@@ -56,6 +58,7 @@ impl Dispatcher {
             keep_alive: Notify::new(),
             confirmed: watch::Sender::default(),
             replies: Counts::new(REPLY_KINDS),
+            on_fork: OnceLock::new(),
         }
     }
 
@@ -106,6 +109,9 @@ impl Dispatcher {
         self.records.note_discarded(&self.session);
         self.records.note_clock(&self.session);
         self.confirmed.send_replace(Arc::default());
+        if let Some(handler) = self.on_fork.get() {
+            handler();
+        }
         self.refresh_members.notify_one();
     }
 

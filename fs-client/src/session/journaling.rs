@@ -33,7 +33,7 @@ use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::volume::{BoxFuture, ExpiryHandler, OrphanBox, Update, Volume};
+use super::volume::{BoxFuture, Handler, OrphanBox, Update, Volume};
 use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -457,8 +457,12 @@ impl Volume for Journaling {
         self.inner.fences()
     }
 
-    fn on_expiry(&self, handler: ExpiryHandler) {
+    fn on_expiry(&self, handler: Handler) {
         self.inner.on_expiry(handler);
+    }
+
+    fn on_fork(&self, handler: Handler) {
+        self.inner.on_fork(handler);
     }
 
     fn orphans(&self) -> &Arc<OrphanBox> {

@@ -64,7 +64,7 @@ use directory::Links;
 use dispatch::Dispatcher;
 use link::Link;
 use reach::{Purpose, Reach};
-use volume::{BoxFuture, ExpiryHandler, OrphanBox, Volume};
+use volume::{BoxFuture, Handler, OrphanBox, Volume};
 
 /// One session with one cluster.
 pub struct Engine {
@@ -84,7 +84,7 @@ pub struct Engine {
 
     update_counts: writers::UpdateCounts,
     read_counts: traffic::ReadCounts,
-    on_expiry: OnceLock<ExpiryHandler>,
+    on_expiry: OnceLock<Handler>,
     /// See [`ClockToken::cluster`].
     cluster: [u8; 6],
 }
@@ -441,8 +441,12 @@ impl Volume for Engine {
         Some(self.core().update_positions())
     }
 
-    fn on_expiry(&self, handler: ExpiryHandler) {
+    fn on_expiry(&self, handler: Handler) {
         self.on_expiry.get_or_init(|| handler);
+    }
+
+    fn on_fork(&self, handler: Handler) {
+        self.dispatcher.on_fork.get_or_init(|| handler);
     }
 
     fn orphans(&self) -> &Arc<OrphanBox> {

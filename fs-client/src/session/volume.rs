@@ -35,8 +35,8 @@ use crate::token::ClockToken;
 /// A boxed future: remote operations are too slow for one allocation to matter.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// See [`Volume::on_expiry`].
-pub type ExpiryHandler = Box<dyn Fn() + Send + Sync>;
+/// See [`Volume::on_expiry`] and [`Volume::on_fork`].
+pub type Handler = Box<dyn Fn() + Send + Sync>;
 
 /// Metadata of one cluster for one session.
 pub trait Volume: Send + Sync + 'static {
@@ -92,7 +92,10 @@ pub trait Volume: Send + Sync + 'static {
     }
 
     /// Sets, once, what runs after fences have expired and before the session is registered again.
-    fn on_expiry(&self, _handler: ExpiryHandler) {}
+    fn on_expiry(&self, _handler: Handler) {}
+
+    /// Sets, once, what runs when a failover may have discarded updates of this session.
+    fn on_fork(&self, _handler: Handler) {}
 
     /// The queue of orphans to release.
     fn orphans(&self) -> &Arc<OrphanBox>;

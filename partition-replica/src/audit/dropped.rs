@@ -73,11 +73,7 @@ fn note_op(dropped: &mut Dropped, op: &FsOp) {
     }
 
     match op {
-        // A snapshot with a lifetime only serves a running command.
-        FsOp::Catalog(CatalogChange::Snapshot {
-            lifetime_s: Some(_), ..
-        })
-        | FsOp::Rewrite(_) => {}
+        FsOp::Rewrite(_) => {}
         FsOp::Catalog(CatalogChange::Snapshot { name, .. }) => {
             dropped.snapshots.insert(name.clone());
         }

@@ -470,6 +470,14 @@ impl Operator<'_> {
             let primary = self.primary(group).await?;
             let goal = *goal.get_or_insert(primary.status.committed_index);
             let own = self.replica(group.id, node.id).await;
+            if own.as_ref().is_some_and(|own| own.keeps_old_state) {
+                let problem = format!(
+                    "{} cannot catch up with group {}, because it keeps updates that a failover or recovery has dropped: \
+                     save or discard them with `globalfs region return {}`",
+                    node.name, group.name, node.region
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
             let role = primary
                 .status
                 .members

@@ -78,7 +78,7 @@ impl PendingRemoval {
     }
 }
 
-/// Cancels an announced removal of the node, and fails if the node was removed already. Call this after the node's
+/// Cancels an announced removal or a drain of the node, and fails if the node was removed already. Call this after the node's
 /// replica has started, and before the node becomes a voter or the successor of a departing node.
 pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> Result {
     let read_newest = async {
@@ -89,7 +89,11 @@ pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> R
         tracing::warn!("group global does not answer, so a `node remove {node}` that runs now would go unnoticed");
         return Ok(());
     };
-    if newest.pending_removals.contains_key(node) || is_removed(&newest, node) {
+    let is_drained = newest
+        .roster
+        .as_ref()
+        .is_some_and(|roster| roster.drained.contains(node));
+    if is_drained || newest.pending_removals.contains_key(node) || is_removed(&newest, node) {
         topology::change(client, &Cluster::load(&cluster.file)?, |next, _| cancel(next, node)).await?;
     }
     Ok(())
@@ -104,6 +108,10 @@ pub(crate) fn cancel(topology: &mut Topology, node: &str) -> Result {
     }
 
     topology.pending_removals.remove(node);
+    // Two drains at once may hand over to each other's node. The planner must be able to use the one that stays.
+    if let Some(roster) = &mut topology.roster {
+        roster.drained.remove(node);
+    }
     Ok(())
 }
 
@@ -118,6 +126,24 @@ mod tests {
 
     use super::*;
     use crate::init;
+
+    #[test]
+    fn drained_node_that_gets_a_vote_is_in_use_again() -> Result {
+        let roster = cluster::config::roster::Roster {
+            drained: ["eu-1".into(), "eu-2".into()].into(),
+            ..Default::default()
+        };
+        let mut topology = Topology {
+            roster: Some(roster),
+            ..Topology::default()
+        };
+        cancel(&mut topology, "eu-2")?;
+        assert_eq!(
+            topology.roster.map(|roster| roster.drained),
+            Some(["eu-1".into()].into())
+        );
+        Ok(())
+    }
 
     #[test]
     fn node_is_either_removed_or_gets_a_vote() -> Result {

@@ -42,6 +42,23 @@ pub async fn uninformed_regions(client: &Client, cluster: &Cluster) -> Vec<Strin
     uninformed
 }
 
+/// The same for single nodes with a replica of `global`, from any of which a recovery may continue.
+pub(crate) async fn uninformed_nodes(client: &Client, cluster: &Cluster) -> Vec<String> {
+    let mut nodes = Vec::from_iter(&cluster.nodes);
+    nodes.retain(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+    let waits = nodes
+        .iter()
+        .map(|node| timeout(PATIENCE, await_node(client, cluster, node)));
+
+    let mut uninformed = Vec::new();
+    for (node, waited) in nodes.iter().zip(join_all(waits).await) {
+        if waited.is_err() {
+            uninformed.push(node.name.clone());
+        }
+    }
+    uninformed
+}
+
 /// As [`uninformed_regions`], for the topology that this client has just changed.
 pub async fn await_regions(client: &Client, file: &Cluster) -> Result<Vec<String>> {
     // A client reads its own updates, so this is no older than the change.

@@ -72,7 +72,7 @@ impl State {
         }
     }
 
-    /// To be called when a journal loses entries: a file whose removal is lost can be opened again.
+    /// To be called when a journal or a failover loses updates: a file whose removal is lost can be opened again.
     pub(super) fn on_loss(&self) -> impl Fn() + Send + Sync + use<> {
         let unlinked = self.unlinked.clone();
         move || *unlinked.lock() = UnlinkedInodes::default()

@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Counter;
-use datastore::Bucket;
+use datastore::{Bucket, Keyring};
 use futures::future::join_all;
-use maintenance::backup::archive::Segment;
+use maintenance::backup::archive::{Archive, Segment};
 use maintenance::backup::names::{self, Content, Name};
 use maintenance::succession;
 use multicast::ids::{GroupId, LogIndex};
+use multicast::safeguard::Safeguard;
 use multicast::{Entry, TransferHeader};
 use partition_replica::backup::{BackupSearch, BackupState, LogEnd, Scratch};
 use tokio::time::timeout;
@@ -32,25 +34,13 @@ const LISTING_TIMEOUT: Duration = Duration::from_mins(2);
 /// Replays the group's backup in a temporary directory below `scratch`, if that goes further than `log`. Fails if it
 /// does, but cannot be read to its end.
 pub async fn state_beyond(cluster: &Cluster, group: GroupId, log: LogEnd, scratch: &Path) -> Result<BackupSearch> {
-    let mut search = BackupSearch::default();
     // What the buckets have then may be another founding's.
     if cluster.backup_key.is_none() {
-        return Ok(search);
+        return Ok(BackupSearch::default());
     }
-
-    let mut places = BTreeSet::new();
-    let mut regions = Vec::from_iter(cluster.regions.iter());
-    regions.retain(|region| places.insert(place_of(&region.bucket)));
-    let attempts = regions
-        .iter()
-        .map(|region| timeout(ANSWER_TIMEOUT, open_own(cluster, region)));
-    let mut listings = Vec::new();
-    for (region, attempt) in regions.iter().zip(join_all(attempts).await) {
-        match attempt {
-            Ok(Ok(bucket)) => listings.push(list(cluster, region, bucket, group).await?),
-            Ok(Err(_)) | Err(_) => search.unlisted.push(region.name.clone()),
-        }
-    }
+    let keys = config::load_keys(&cluster.key_file())?;
+    let mut search = BackupSearch::default();
+    let mut listings = list_all(cluster, group, &keys, &mut search.unlisted).await?;
 
     let Some(last) = last_segment(&listings) else {
         return Ok(search);
@@ -70,7 +60,7 @@ pub async fn state_beyond(cluster: &Cluster, group: GroupId, log: LogEnd, scratc
             .names
             .retain(|name| name.lineage == last.lineage && name.checkpoint().is_none_or(|index| index <= end));
     }
-    let sources = Sources::from_listings(cluster, config::load_keys(&cluster.key_file())?, listings);
+    let sources = Sources::from_listings(cluster, keys, listings);
     let mut segment = read_segment(&sources, last).await?;
     let (Some(ballot), Some(record)) = (segment.ballot, segment.records.pop()) else {
         if (last.lineage.times_forced, end) <= (log.generation, log.index.0) {
@@ -89,6 +79,57 @@ pub async fn state_beyond(cluster: &Cluster, group: GroupId, log: LogEnd, scratc
     };
     search.state = Some(replay_to(&sources, group, TransferHeader { ballot, entry }, scratch).await?);
     Ok(search)
+}
+
+/// Lists the group's backup in all buckets, and adds the regions of those that do not answer to `unlisted`.
+///
+/// The node may have been down while a region got another bucket. So, as in a restore, each bucket's *record* leads to
+/// those of a later topology.
+async fn list_all(
+    cluster: &Cluster,
+    group: GroupId,
+    keys: &Keyring,
+    unlisted: &mut Vec<String>,
+) -> Result<Vec<Listing>> {
+    let mut newest = cluster.clone();
+    let mut tried_places = BTreeSet::new();
+    let mut listings = Vec::new();
+    loop {
+        let mut regions = newest.regions.clone();
+        regions.retain(|region| tried_places.insert(place_of(&region.bucket)));
+        if regions.is_empty() {
+            return Ok(listings);
+        }
+
+        let attempts = regions
+            .iter()
+            .map(|region| timeout(ANSWER_TIMEOUT, open_own(&newest, region)));
+        let attempts = join_all(attempts).await;
+        for (region, attempt) in regions.iter().zip(attempts) {
+            let Ok(Ok(bucket)) = attempt else {
+                unlisted.push(region.name.clone());
+                continue;
+            };
+            if let Some(topology) = later_topology(&newest, Archive::new(bucket.clone(), keys.clone())).await? {
+                newest = Cluster::load(&cluster.file)?.with_topology(&topology);
+            }
+            listings.push(list(cluster, region, bucket, group).await?);
+        }
+    }
+}
+
+/// The topology in a bucket's record, if that is later than the cluster's.
+async fn later_topology(cluster: &Cluster, archive: Archive) -> Result<Option<Topology>> {
+    let Some(record) = archive.record().await? else {
+        return Ok(None);
+    };
+    let is_own = record.topology.restored == cluster.volume.restored;
+    let is_later = record.topology.rank() > (cluster.epoch, cluster.topology_version);
+    if is_own && is_later && Safeguard::BucketRecords.is_on() {
+        Ok(Some(record.topology))
+    } else {
+        Ok(None)
+    }
 }
 
 /// Fails for another cluster's bucket.

@@ -16,16 +16,16 @@ use std::time::Duration;
 use cluster::config::topology::KnownLog;
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::client_failure;
+use fs_client::connect::{client_failure, topology};
 use futures::future::try_join_all;
 use maintenance::succession;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
-use multicast::ids::{Ballot, Incarnation};
+use multicast::ids::{Ballot, GroupId, Incarnation};
 use multicast::safeguard::Safeguard;
 use multicast::{ForceRefused, Level};
 use partition_replica::status::{GroupStatus, ReplicaRole};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::claim::{Claim, Claimant, Fork, Replica};
 use crate::operator::Operator;
@@ -150,7 +150,29 @@ async fn load_backups(
         ));
         from_backup.insert(force.group.name.clone(), gained_entries);
     }
+    for force in forces {
+        if force.group.id == GroupId::GLOBAL && from_backup.contains_key(&force.group.name) {
+            check_buckets_are_known(operator, force.from).await?;
+        }
+    }
     Ok(from_backup)
+}
+
+/// Fails if the topology that a node has just loaded has other buckets than the command knows. Its claim, fence and marks
+/// would miss those.
+async fn check_buckets_are_known(operator: &Operator<'_>, node: &Node) -> Result {
+    let asked = timeout(RETRY_TIMEOUT, topology::topology_at(operator.client, node.id)).await;
+    let Ok(Some(loaded)) = asked else {
+        return Err(unanswered(node));
+    };
+    if loaded?.bucket_generation() <= operator.cluster.bucket_generation() {
+        return Ok(());
+    }
+    let problem = format!(
+        "no group was forced yet, because {} has only now learned of a new bucket, from the backup: repeat the command",
+        node.name
+    );
+    Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 /// Has the survivor load the backup if that is further ahead. Returns the number of entries that it has gained. Fails

@@ -62,11 +62,9 @@ impl Operator<'_> {
             .cluster
             .region(&node.region)
             .is_ok_and(|region| region.lost.is_some());
-        // Without the topology, any region may be a lost one.
-        if !is_lost && !self.cluster.is_topology_unknown {
-            // The node refuses by itself to end or reuse an old replica.
-            return Ok(true);
-        }
+        // Without the topology, any region may be a lost one. In others, a node guards its old replica by itself, once it
+        // has heard of the force.
+        let may_be_lost = is_lost || self.cluster.is_topology_unknown;
 
         let members = self.members(group).await?;
         // Only a forced group has old replicas, and only on nodes that are no longer its members.
@@ -75,18 +73,23 @@ impl Operator<'_> {
         }
 
         let Some(status) = self.node_status(node.id).await else {
-            return Ok(false);
+            return Ok(!may_be_lost);
         };
-        if status.groups.iter().all(|hosted| hosted.group != group.id.0) {
+        let Some(replica) = status.groups.iter().find(|hosted| hosted.group == group.id.0) else {
+            return Ok(true);
+        };
+        let is_earlier = replica.generation.is_some_and(|number| number < members.times_forced());
+        if !(may_be_lost || (is_earlier && replica.applied_index > 0)) {
             return Ok(true);
         }
 
-        let remedy = match is_lost {
-            true => format!(
+        let remedy = if self.cluster.is_topology_unknown && !is_lost {
+            "repeat the command when group global answers".to_owned()
+        } else {
+            format!(
                 "save or discard them with `globalfs region return {}` first",
                 node.region
-            ),
-            false => "repeat the command when group global answers".to_owned(),
+            )
         };
         let problem = format!(
             "the old replica of group {} on {} may have updates that no other node has: {remedy}",
@@ -110,15 +113,17 @@ impl Operator<'_> {
             }
         }
 
+        let was_forced = self.members(group).await?.follows_force();
         for node in &self.cluster.nodes {
-            if self.check_old_replica(group, node.id).await? {
+            let is_silent = statuses.iter().all(|(id, _)| *id != node.id);
+            if self.check_old_replica(group, node.id).await? && !(was_forced && is_silent) {
                 continue;
             }
 
             let remedy = match self.cluster.is_topology_unknown {
                 true => "repeat the command when group global answers".to_owned(),
                 false => format!(
-                    "save them with `globalfs region return {}`, or give them up with `globalfs node remove {} --lost`",
+                    "start it and save them with `globalfs region return {}`, or give them up with `globalfs node remove {} --lost`",
                     node.region, node.name
                 ),
             };

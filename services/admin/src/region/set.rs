@@ -247,7 +247,7 @@ pub async fn bucket(
     let mut untold = Vec::new();
     let finish = async {
         let switched = file.clone().with_topology(&topology::fetch(client).await?);
-        let uninformed = revocation::uninformed_regions(client, &switched).await;
+        let uninformed = revocation::uninformed_nodes(client, &switched).await;
         for group in &switched.groups {
             fence_old_buckets(client, &switched, group).await?;
         }
@@ -269,8 +269,11 @@ pub async fn bucket(
                 .warn(format!("name the new bucket in {file}, which a restore needs: {why}"));
         }
         if !uninformed.is_empty() {
-            let regions = uninformed.join(", ");
-            let problem = format!("the change has not reached {regions}, where a failover would undo it");
+            let problem = format!(
+                "the change has not reached {}, and a failover or recovery there would need the old bucket: keep that, and \
+                 start or remove those nodes",
+                uninformed.join(", ")
+            );
             return Err(Failure::new(ErrorKind::Incomplete, problem));
         }
         left.map_or(Ok(requested), |problem| {

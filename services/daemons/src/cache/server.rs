@@ -175,7 +175,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             blobs: CountedStore::new(store.clone()),
         });
         let enforced = tenants.clone();
-        // Keeps the access document current. `false`: a cache node does not restore changes that a failover has lost.
+        // Keeps the access document current. `false`: a cache node writes back no revocation that a failover has lost.
         tokio::spawn(Follower::load(&cluster, folder)?.follow(
             client.clone(),
             false,

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fs_client::{Durability, OpenOptions};
+use sim_machine::cloud::Bucket;
+use sim_machine::kernel;
 
-use super::histories::{halt, side, two_regions};
+use super::histories::{SILENCE, halt, side, two_regions};
 use crate::fleet::{self, Fleet};
 use crate::host::Host;
 use crate::mount::{self, Mount};
 use crate::report::{Checked, require};
 use crate::search::forks;
+use crate::search::ledger::Ledger;
 
 /// The files that only the old voter has need the old bucket, so the region must keep that.
 pub fn new_bucket_beside_old_replica() -> Checked {
@@ -102,4 +105,32 @@ pub fn restore_after_forced_bucket() -> Checked {
         "a restore is refused for another reason",
         refusal.said(),
     )
+}
+
+/// The survivor knows only the old bucket, while the later files are in the backup in the new one.
+pub fn recovery_after_new_bucket() -> Checked {
+    let mut fleet = Fleet::set_up(&[2], "", true)?;
+    let first = fleet.servers[0].clone();
+    let second = fleet.servers[1].clone();
+    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    sleep(3 * SILENCE);
+    halt(&second);
+
+    // The region keeps its keys, so the survivor can open the new bucket.
+    let _new_bucket = Bucket::create("next", 0);
+    first
+        .run("region set us --bucket s3://next --keys ~/keys")?
+        .expect(&[6])?;
+    let ledger = Ledger::default();
+    ledger.write_until(&mount, "", 200, kernel::now() + SILENCE);
+    sleep(3 * SILENCE);
+    halt(&first);
+
+    Fleet::boot(&second);
+    sleep(SILENCE);
+    for group in ["global", "us"] {
+        let line = format!("group recover {group} --from us-2 --yes");
+        second.insist_until(&line, forks::has_continued)?.expect(&[0, 6])?;
+    }
+    ledger.check_files(&forks::start_reader(&second)?, &[])
 }

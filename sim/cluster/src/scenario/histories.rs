@@ -16,7 +16,7 @@ use crate::search::forks::{self, Side};
 use crate::search::ledger::Ledger;
 
 /// The time in which a mount hears of a change of the topology, and the servers finish a chore.
-const PATIENCE: Duration = Duration::from_mins(2);
+pub(super) const PATIENCE: Duration = Duration::from_mins(2);
 /// The time after which the others know that a server is down.
 pub(super) const SILENCE: Duration = Duration::from_secs(5);
 
@@ -26,7 +26,7 @@ pub(super) fn two_regions() -> Checked<Fleet> {
 }
 
 /// The same, with further lines of `[timeouts]`.
-fn two_regions_with(timeouts: &str) -> Checked<Fleet> {
+pub(super) fn two_regions_with(timeouts: &str) -> Checked<Fleet> {
     let mut fleet = Fleet::set_up(&[1, 1], &format!("deadline = '10s'\n{timeouts}"), true)?;
     for (region, directory) in ["/us", "/eu"].into_iter().enumerate() {
         let mount = Mount::start(&fleet.add_client(region)?, Durability::Call)?;
@@ -159,24 +159,6 @@ pub fn return_after_recovery() -> Checked {
     eventually(PATIENCE, || us.server.must("doctor").map(drop))
 }
 
-/// No living group knows the blobs of the old voter's last files. The sweep must keep them all the same.
-pub fn late_return_after_recovery() -> Checked {
-    let mut fleet = two_regions_with("session = '15s'\ncollect = '4s'\nstray = '1m'\n")?;
-    let us = side(&mut fleet, 0)?;
-    let eu = side(&mut fleet, 1)?;
-    forks::part(1);
-
-    let ledger = Ledger::default();
-    ledger.write_until(&eu.mount, "/eu", 300_000, kernel::now() + SILENCE);
-    eu.mount.process.kill();
-    us.server.must("group recover eu --from us-1 --yes --ignore-backup")?;
-    forks::reconnect(1);
-    sleep(2 * PATIENCE);
-
-    let report = us.server.run("region return eu --save ~/saved --json")?.json();
-    ledger.check_files(&forks::start_reader(&us.mount.host)?, &[report])
-}
-
 /// The second survivor has not seen the first recovery in a bucket. Its own must still stop the first winner.
 pub fn second_recovery() -> Checked {
     let mut fleet = Fleet::init(3, "deadline = '10s'\n")?;
@@ -199,29 +181,6 @@ pub fn second_recovery() -> Checked {
     }
     ap.server.machine.state(|machine| machine.is_denied = false);
     forks::expect_one_history(&eu, &ap, &directories)
-}
-
-/// The return cannot read a group that the cluster does not know, so it must not go on as if all were saved.
-pub fn return_with_unknown_group() -> Checked {
-    let mut fleet = two_regions()?;
-    let us = side(&mut fleet, 0)?;
-    let eu = side(&mut fleet, 1)?;
-    fleet.buckets[1].count_outage(true);
-    forks::part(1);
-    us.server.run("group create late --on us-1")?;
-    halt(&us.server);
-    fleet.buckets[1].count_outage(false);
-
-    let line = format!("{} --ignore-backup", Side::failover_of(&us));
-    eu.server.run(&line)?.expect(&[0, 6])?;
-    Fleet::boot(&us.server);
-    forks::reconnect(1);
-    let done = eu.server.insist("region return us --save ~/saved --yes")?;
-    require(
-        done.code == 9 && done.said().contains("has group late"),
-        "a return drops a group that only the region has",
-        done.said(),
-    )
 }
 
 /// The learner stays a member, and must take no state transfer before the return has saved its files.

@@ -10,6 +10,7 @@
 mod buckets;
 mod failovers;
 mod histories;
+mod returns;
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -83,6 +84,12 @@ pub enum Scenario {
     LateReturnAfterRecovery,
     /// A region returns with a group that only it has created
     ReturnWithUnknownGroup,
+    /// The side that is then failed over revokes rights, takes snapshots and removes a file
+    ChangesOnLostSide,
+    /// A group is recovered from a server that was down during a change of bucket
+    RecoveryAfterNewBucket,
+    /// A group is to be deleted while the voter that its recovery has given up is down
+    DeletionBesideOldReplica,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -113,8 +120,11 @@ pub fn play(scenario: Scenario) -> Checked {
             buckets::upload_across_new_bucket(&["group create late --on us-1", "place set /work --group late"])
         }
         Scenario::RestoreAfterForcedBucket => buckets::restore_after_forced_bucket(),
-        Scenario::LateReturnAfterRecovery => histories::late_return_after_recovery(),
-        Scenario::ReturnWithUnknownGroup => histories::return_with_unknown_group(),
+        Scenario::LateReturnAfterRecovery => returns::late_return_after_recovery(),
+        Scenario::ReturnWithUnknownGroup => returns::return_with_unknown_group(),
+        Scenario::ChangesOnLostSide => returns::changes_on_lost_side(),
+        Scenario::RecoveryAfterNewBucket => buckets::recovery_after_new_bucket(),
+        Scenario::DeletionBesideOldReplica => returns::deletion_beside_old_replica(),
     }
 }
 

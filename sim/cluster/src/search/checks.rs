@@ -138,7 +138,16 @@ pub fn heals_alone(world: &World) -> Checked {
         let report = doctor(world)?;
         let is_open =
             |point: &&Value| point["severity"] == "problem" || point["what"].to_string().contains("moving group");
-        let open = Vec::from_iter(items(&report["points"]).filter(is_open).map(|point| &point["what"]));
+        let mut open = Vec::from_iter(items(&report["points"]).filter(is_open));
+        // No return brings back an object that the lake's owner has deleted, and no copy of it can be made.
+        if report["has_unreadable_imports"] == true {
+            let status = world.operator().run("data status")?.said();
+            let mut failures = status.lines().filter(|line| line.contains(" lacks blob "));
+            let blames_source = failures.all(|line| line.contains("(imported)"));
+            let is_failing_copy = |point: &Value| point["what"].to_string().contains("copies of group");
+            open.retain(|point| point["topic"] != "Imported files" && !(blames_source && is_failing_copy(point)));
+        }
+        let open = Vec::from_iter(open.into_iter().map(|point| &point["what"]));
         require(
             report["verdict"] == "kept" && open.is_empty(),
             "a cluster does not heal after a return",

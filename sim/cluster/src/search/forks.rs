@@ -17,7 +17,7 @@ use sim_engine::rng::Rnd;
 use sim_machine::{kernel, network};
 
 use super::checks;
-use super::ledger::Ledger;
+use super::ledger::{Grants, Ledger};
 use super::world::World;
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::{Done, Host, eventually, items};
@@ -205,10 +205,9 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
     let far_region = REGIONS[far.server.region];
     let directories = [format!("/{far_region}"), world.trees[0].clone()];
     let mut homes = Vec::new();
-    let mut token_ids = Vec::new();
+    let mut grants = Vec::new();
     for side in [near, far] {
-        let token = side.server.insist("token client --json")?.expect(&[0])?.json();
-        token_ids.push(token["id"].as_str().unwrap_or_default().to_owned());
+        grants.push(Grants::make(&side.server)?);
         if !world.model.lock().has_pinned_group && is_home(&world.fleet, &near.server, side.server.region)? {
             homes.push(side.server.region);
         }
@@ -219,7 +218,7 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
     let ledger = &Ledger::default();
     let end = kernel::now() + WRITING;
     let winners = thread::scope(|scope| {
-        for (side, token_id) in [near, far].into_iter().zip(&token_ids) {
+        for (side, own_grants) in [near, far].into_iter().zip(&grants) {
             for directory in &directories {
                 let size = *random.pick(world.sizes);
                 scope.spawn(move || ledger.write_until(&side.mount, directory, size, end));
@@ -227,7 +226,7 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
             let delay = Duration::from_secs(random.below(10));
             scope.spawn(move || {
                 sleep(delay);
-                ledger.administer(&side.server, token_id).unwrap_or_else(report::fail);
+                ledger.administer(&side.server, own_grants).unwrap_or_else(report::fail);
             });
         }
         give_each_other_up(random, near, far)
@@ -237,6 +236,7 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
         return Ok(());
     };
     expect_one_history(near, far, &directories)?;
+    grants[0].add_tenant(&winner.server)?;
 
     reconnect(far.server.region);
     let returns = return_regions(&world.fleet, &winner.server)?;

@@ -20,12 +20,47 @@ use crate::report::{self, Checked, require};
 /// The pause between two files of one writer.
 const WRITE_PAUSE: Duration = Duration::from_secs(2);
 
+/// The rights that one side is to revoke.
+pub struct Grants {
+    /// That of a token for clients.
+    token_id: String,
+    /// A tenant with an open token.
+    tenant: String,
+}
+
+impl Grants {
+    pub fn make(server: &Host) -> Checked<Grants> {
+        let token = server.insist("token client --json")?.expect(&[0])?.json();
+        let tenant = format!("team-{}", server.name);
+        for line in [
+            format!("subvolume create /{tenant}"),
+            format!("tenant create {tenant} --write /{tenant}"),
+            format!("tenant token {tenant}"),
+        ] {
+            server.insist(&line)?.expect(&[0, 6])?;
+        }
+        Ok(Grants {
+            token_id: token["id"].as_str().unwrap_or_default().to_owned(),
+            tenant,
+        })
+    }
+
+    /// Changes the tenants once more, which must not hide the other side's changes.
+    pub fn add_tenant(&self, server: &Host) -> Checked {
+        server
+            .run(&format!("tenant create later --read /{}", self.tenant))
+            .map(drop)
+    }
+}
+
 #[derive(Default)]
 pub struct Ledger {
     files: Mutex<BTreeMap<String, Bytes>>,
     snapshots: Mutex<BTreeSet<String>>,
     /// The ids of the revoked tokens.
     revocations: Mutex<BTreeSet<String>>,
+    /// The tenants whose tokens were revoked.
+    revoked_tenants: Mutex<BTreeSet<String>>,
 }
 
 impl Ledger {
@@ -41,15 +76,23 @@ impl Ledger {
         }
     }
 
-    /// Tries to revoke a token, and to take a snapshot.
-    pub fn administer(&self, server: &Host, token_id: &str) -> Checked {
+    /// Tries to revoke the `grants`, and to take two snapshots.
+    pub fn administer(&self, server: &Host, grants: &Grants) -> Checked {
         // With 6 the command has named the regions that lack the revocation, which the return must then bring along.
-        if matches!(server.run(&format!("token revoke {token_id}"))?.code, 0 | 6) {
-            self.revocations.lock().insert(token_id.to_owned());
+        if matches!(server.run(&format!("token revoke {}", grants.token_id))?.code, 0 | 6) {
+            self.revocations.lock().insert(grants.token_id.clone());
         }
-        let name = format!("fork-{}", server.name);
-        if server.run(&format!("snapshot create / {name}"))?.code == 0 {
-            self.snapshots.lock().insert(name);
+        if matches!(
+            server.run(&format!("tenant revoke {} --all", grants.tenant))?.code,
+            0 | 6
+        ) {
+            self.revoked_tenants.lock().insert(grants.tenant.clone());
+        }
+        for (prefix, option) in [("fork", ""), ("expiring", "--expires 30d")] {
+            let name = format!("{prefix}-{}", server.name);
+            if server.run(&format!("snapshot create / {name} {option}"))?.code == 0 {
+                self.snapshots.lock().insert(name);
+            }
         }
         Ok(())
     }
@@ -92,6 +135,15 @@ impl Ledger {
             let is_revoked = items(&listed["tokens"]).any(|token| token["id"] == *id && token["state"] == "revoked");
             require(is_revoked, "a fork undoes a revocation", id)?;
             report::count("revocations checked after a fork");
+        }
+
+        let listed = server.insist("tenant list --json")?.expect(&[0])?.json();
+        let tenants = self.revoked_tenants.lock().clone();
+        for name in &tenants {
+            let is_revoked = items(&listed["tenants"])
+                .any(|tenant| tenant["name"] == *name && tenant["tokens"] == serde_json::json!([]));
+            require(is_revoked, "a fork gives a tenant its token back", &listed)?;
+            report::count("tenants checked after a fork");
         }
         Ok(())
     }

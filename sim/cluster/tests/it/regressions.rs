@@ -257,3 +257,22 @@ fn sweep_keeps_the_blobs_of_an_old_replica() {
 fn return_names_a_group_that_only_the_region_has() {
     expect_pass("--scenario return-with-unknown-group");
 }
+
+#[test]
+fn changes_of_the_lost_side_are_merged_or_listed() {
+    expect_safeguard("--scenario changes-on-lost-side", "TenantRevocations", "its token back");
+}
+
+#[test]
+fn recovery_finds_the_backup_in_a_bucket_that_the_survivor_has_not_heard_of() {
+    expect_safeguard(
+        "--scenario recovery-after-new-bucket",
+        "BucketRecords",
+        "neither kept nor saved",
+    );
+}
+
+#[test]
+fn forced_group_is_not_deleted_while_a_node_is_silent() {
+    expect_pass("--scenario deletion-beside-old-replica");
+}
