@@ -214,16 +214,15 @@ fn library_feed_gives_a_token_with_which_a_far_mount_sees_the_change() {
         create(&file, b"done").unwrap();
         loop {
             let batch = feed.next().await.unwrap();
-            if !batch.changes.is_empty() {
+            // A feed begins with the present second, in which the new cluster may have made `/eu` itself.
+            if batch.changes.iter().any(|change| !change.path.is_empty()) {
                 return batch;
             }
         }
     });
     let batch = runtime.block_on(batch).unwrap();
-    assert_eq!(
-        (&batch.changes[0].kind, &batch.changes[0].path[..]),
-        (&ChangeKind::Created, &b"result"[..])
-    );
+    let change = batch.changes.iter().find(|change| !change.path.is_empty()).unwrap();
+    assert_eq!((&change.kind, &change.path[..]), (&ChangeKind::Created, &b"result"[..]));
     cluster.globalfs_ok(&[
         "clock",
         "wait",

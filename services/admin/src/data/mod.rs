@@ -61,6 +61,24 @@ async fn replace_policy(client: &Client, group: &Group, expected: Option<Vec<u16
     Ok(true)
 }
 
+/// Has a group refuse further blobs and copies that went to any bucket which the topology has replaced.
+pub(crate) async fn fence_old_buckets(client: &Client, cluster: &Cluster, group: &Group) -> Result {
+    for region in cluster.regions.iter().filter(|region| region.history.generation > 0) {
+        let op = FsOp::Policy {
+            home: group.id,
+            change: PolicyChange::NewBucket {
+                region: region.number,
+                generation: region.history.generation,
+            },
+        };
+        if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
+            let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
+            return Err(Failure::new(ErrorKind::Other, problem));
+        }
+    }
+    Ok(())
+}
+
 /// Gives the root's policy to a group that has never had one.
 pub(crate) async fn inherit(client: &Client, cluster: &Cluster, group: &Group) -> Result {
     match copies(client, &cluster.groups[0]).await?.policy {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::operator::{Operator, TargetRole};
 use crate::subvolume::quota;
 use crate::usage::{self, Location};
-use crate::{backup, data, follow, history, pending_removal, region, rules};
+use crate::{backup, data, follow, history, pending_removal, rules};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -152,7 +152,7 @@ pub async fn found(
         }
     }
 
-    region::set::fence_old_buckets(operator.client, &cluster, group).await?;
+    data::fence_old_buckets(operator.client, &cluster, group).await?;
     data::inherit(operator.client, &cluster, group).await?;
     history::inherit(operator.client, group).await?;
     backup::await_first(operator.client, &cluster, operator.progress).await?;

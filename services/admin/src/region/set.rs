@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster::config::topology::{RegionEntry, Topology, portable};
-use cluster::config::{Access, Cluster, Follow, Group, Region, located, place_of};
+use cluster::config::{Access, Cluster, Follow, Region, located, place_of};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::{BlobStore, Bucket, BucketConfig};
@@ -22,8 +22,6 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::scrub::{Findings, Scrub};
 use maintenance::{old_replicas, refill};
 use maintenance_core::promise::Facts;
-use metadata::wire::copies::PolicyChange;
-use metadata::wire::op::FsOp;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 use multicast::levels::BUCKET_GENERATION_LEVEL;
@@ -33,7 +31,7 @@ use super::{GRACE, base, chosen_bucket, fate_of, risk, shown};
 use crate::claim::{Claim, Claimant};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
-use crate::{backup, config_file, revocation};
+use crate::{backup, config_file, data, revocation};
 
 /// Nodes poll the topology every second, and refuse or accept a region's writes by what they last saw.
 const POLL_WAIT: Duration = Duration::from_secs(2);
@@ -249,7 +247,7 @@ pub async fn bucket(
         let switched = file.clone().with_topology(&topology::fetch(client).await?);
         let uninformed = revocation::uninformed_nodes(client, &switched).await;
         for group in &switched.groups {
-            fence_old_buckets(client, &switched, group).await?;
+            data::fence_old_buckets(client, &switched, group).await?;
         }
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(
@@ -357,24 +355,6 @@ async fn check_no_old_replica(Operator { cluster, client, .. }: &Operator<'_>, m
     };
     let problem = format!("nothing was changed, because the old bucket may still be needed. {holder}");
     Err(Failure::new(ErrorKind::Conflict, problem))
-}
-
-/// Has a group refuse further blobs and copies that went to any bucket which the topology has replaced.
-pub(crate) async fn fence_old_buckets(client: &Client, cluster: &Cluster, group: &Group) -> Result {
-    for region in cluster.regions.iter().filter(|region| region.history.generation > 0) {
-        let op = FsOp::Policy {
-            home: group.id,
-            change: PolicyChange::NewBucket {
-                region: region.number,
-                generation: region.history.generation,
-            },
-        };
-        if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
-            let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
-            return Err(Failure::new(ErrorKind::Other, problem));
-        }
-    }
-    Ok(())
 }
 
 /// Writes the new bucket into the file. Once the old bucket is deleted, only the file can lead a restore to the new

@@ -63,8 +63,10 @@ impl Follower {
             if let Ok(Ok(Some(found))) = timeout(POLL_TIMEOUT, poll(&client, self.known.version)).await {
                 let merged = self.merge(&found);
                 let is_newer = found.version > self.known.version;
-                if is_newer {
-                    enforce(merged.clone());
+                enforce(merged.clone());
+                if !is_newer {
+                    // What only the other history has granted is lost, and must not count as revoked by the next change.
+                    self.known.tenants.clone_from(&merged.tenants);
                 }
 
                 if may_repair && (merged != found || !is_newer) {

@@ -24,8 +24,6 @@ pub(super) struct Revocations(VecDeque<Revocation>);
 enum Revocation {
     /// A machine or a token is gone.
     Secret { tenant: String, hash: SecretHash },
-    /// The tenant was deleted in this epoch.
-    Tenant { tenant: String, epoch: u64 },
     /// The tenant has lost rights, which has ended this epoch.
     Rights {
         tenant: String,
@@ -72,12 +70,8 @@ impl Revocations {
             }
         }
 
-        let Some(new) = new else {
-            return self.0.push_back(Revocation::Tenant {
-                tenant: name.into(),
-                epoch: old.epoch,
-            });
-        };
+        // A deleted tenant may come back, but without its machines and tokens it opens nothing.
+        let Some(new) = new else { return };
         if new.epoch == old.epoch {
             return;
         }
@@ -111,12 +105,6 @@ impl Revocations {
                     if let Some(tenant) = access.tenants.get_mut(tenant) {
                         tenant.machines.remove(hash);
                         tenant.tokens.remove(hash);
-                    }
-                }
-                Revocation::Tenant { tenant: name, epoch } => {
-                    let has_epoch = access.tenants.get(name).is_some_and(|tenant| tenant.epoch == *epoch);
-                    if has_epoch || outdated_tenants.contains(&name) {
-                        access.tenants.remove(name);
                     }
                 }
                 Revocation::Rights {
@@ -248,10 +236,10 @@ mod tests {
     }
 
     #[test]
-    fn tenant_that_was_reduced_and_then_deleted_goes() {
+    fn deleted_tenant_comes_back_without_machines() {
         let (revocations, _) = seen(&[read_only, |access| access.tenants.clear()]);
         let mut other = founded();
         revocations.apply(&mut other, || DRAWN);
-        assert!(other.tenants.is_empty());
+        assert!(acme(&mut other).machines.is_empty());
     }
 }

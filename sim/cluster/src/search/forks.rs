@@ -161,7 +161,7 @@ pub fn begin_new_history(world: &mut World, random: &mut Rnd) -> Checked {
     }
 }
 
-/// The near region is down while the far one writes, and boots only when that has died with its bucket. The failover
+/// All other regions are down while the far one writes, and boot only when that has died with its bucket. The failover
 /// must keep what the backup in the near bucket has.
 pub fn outlive_only_in_backup(fleet: &Fleet, near: &Side, far: &Side) -> Checked {
     let directory = format!("/{}", REGIONS[far.server.region]);
@@ -174,21 +174,21 @@ pub fn outlive_only_in_backup(fleet: &Fleet, near: &Side, far: &Side) -> Checked
         return Ok(());
     }
 
-    let near_servers = Vec::from_iter(fleet.servers.iter().filter(|host| host.region == near.server.region));
-    note("", format_args!("the servers of {near_region} are switched off"));
-    near_servers.iter().for_each(|host| host.machine.halt());
+    let other_servers = Vec::from_iter(fleet.servers.iter().filter(|host| host.region != far.server.region));
+    note("", "the servers of all other regions are switched off");
+    other_servers.iter().for_each(|host| host.machine.halt());
     let ledger = Ledger::default();
     ledger.write_until(&far.mount, &directory, INLINE_BYTES, kernel::now() + SILENCE);
     sleep(BACKING_UP);
 
     note(
         "",
-        format_args!("{directory} dies with its bucket, and {near_region} boots"),
+        format_args!("{directory} dies with its bucket, and the others boot"),
     );
     let far_servers = fleet.servers.iter().filter(|host| host.region == far.server.region);
     far_servers.for_each(|host| host.machine.halt());
     fleet.buckets[far.server.region].count_outage(true);
-    near_servers.into_iter().for_each(Fleet::boot);
+    other_servers.into_iter().for_each(Fleet::boot);
     sleep(SILENCE);
 
     let done = near.server.insist_until(&Side::failover_of(far), has_continued)?;
