@@ -7,16 +7,17 @@
 
 use cluster::config::{Cluster, Node};
 use fs_client::Client;
-use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
+use partition_replica::status::{GroupStatus, NodeStatus};
 
 use crate::ownership::statuses;
 
 /// Says which node has an old replica, or which of the `suspects` may have one, and what to do. `None` if none does.
 pub async fn holder(client: &Client, cluster: &Cluster, suspects: &[&Node]) -> Option<String> {
     let statuses = statuses(client, cluster).await;
-    let mut forced_primaries = Vec::from_iter(statuses.iter().flat_map(|status| &status.groups));
-    forced_primaries.retain(|replica| replica.role == ReplicaRole::Primary && replica.generation > Some(0));
-    if forced_primaries.is_empty() {
+    // Any replica shows a force, so a primary that is slow to answer, or just being elected, does not hide it.
+    let mut forced_replicas = Vec::from_iter(statuses.iter().flat_map(|status| &status.groups));
+    forced_replicas.retain(|replica| replica.generation > Some(0));
+    if forced_replicas.is_empty() {
         return None;
     }
 
@@ -32,7 +33,7 @@ pub async fn holder(client: &Client, cluster: &Cluster, suspects: &[&Node]) -> O
             }
             continue;
         };
-        if let Some(replica) = old_replica(node, status, &forced_primaries) {
+        if let Some(replica) = old_replica(node, status, &forced_replicas) {
             return Some(format!(
                 "{} may have files of group {} that a failover or recovery has left behind: run `globalfs region return \
                  {}` first",
@@ -43,10 +44,10 @@ pub async fn holder(client: &Client, cluster: &Cluster, suspects: &[&Node]) -> O
     None
 }
 
-fn old_replica<'a>(node: &Node, status: &'a NodeStatus, primaries: &[&GroupStatus]) -> Option<&'a GroupStatus> {
+fn old_replica<'a>(node: &Node, status: &'a NodeStatus, forced: &[&GroupStatus]) -> Option<&'a GroupStatus> {
     for replica in &status.groups {
-        let mut own_primaries = primaries.iter().filter(|primary| primary.group == replica.group);
-        if own_primaries.any(|primary| replica.is_old_beside(node.id.0, primary)) {
+        let mut peers = forced.iter().filter(|peer| peer.group == replica.group);
+        if peers.any(|peer| replica.is_old_beside(node.id.0, peer)) {
             return Some(replica);
         }
     }
