@@ -142,8 +142,8 @@ pub fn heals_alone(world: &World) -> Checked {
         // No return brings back an object that the lake's owner has deleted, and no copy of it can be made.
         if report["has_unreadable_imports"] == true {
             let status = world.operator().run("data status")?.said();
-            let mut failures = status.lines().filter(|line| line.contains(" lacks blob "));
-            let blames_source = failures.all(|line| line.contains("(imported)"));
+            let failures = Vec::from_iter(status.lines().filter(|line| line.contains(" lacks blob ")));
+            let blames_source = !failures.is_empty() && failures.iter().all(|line| line.contains("(imported)"));
             let is_failing_copy = |point: &Value| point["what"].to_string().contains("copies of group");
             open.retain(|point| point["topic"] != "Imported files" && !(blames_source && is_failing_copy(point)));
         }
