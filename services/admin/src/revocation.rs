@@ -28,35 +28,40 @@ pub async fn uninformed_regions(client: &Client, cluster: &Cluster) -> Vec<Strin
     if !Safeguard::Revocations.is_on() {
         return Vec::new();
     }
-    let regions = Vec::from_iter(cluster.regions.iter().filter(|region| region.is_in_use()));
-    let waits = regions
-        .iter()
-        .map(|region| timeout(PATIENCE, await_region(client, cluster, region)));
-
-    let mut uninformed = Vec::new();
-    for (region, waited) in regions.iter().zip(join_all(waits).await) {
-        if waited.is_err() {
-            uninformed.push(region.name.clone());
-        }
+    let mut waits = Vec::new();
+    for region in cluster.regions.iter().filter(|region| region.is_in_use()) {
+        waits.push((&region.name, await_region(client, cluster, region)));
     }
-    uninformed
+    late_ones(waits).await
 }
 
 /// The same for single nodes with a replica of `global`, from any of which a recovery may continue.
 pub(crate) async fn uninformed_nodes(client: &Client, cluster: &Cluster) -> Vec<String> {
     let mut nodes = Vec::from_iter(&cluster.nodes);
     nodes.retain(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
-    let waits = nodes
-        .iter()
-        .map(|node| timeout(PATIENCE, await_node(client, cluster, node)));
+    let mut waits = Vec::new();
+    for node in nodes {
+        waits.push((&node.name, await_node(client, cluster, node)));
+    }
+    late_ones(waits).await
+}
 
-    let mut uninformed = Vec::new();
-    for (node, waited) in nodes.iter().zip(join_all(waits).await) {
+/// Runs the named waits side by side, and returns the names of those that do not end in time.
+async fn late_ones(waits: Vec<(&String, impl Future)>) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut limited_waits = Vec::new();
+    for (name, wait) in waits {
+        names.push(name);
+        limited_waits.push(timeout(PATIENCE, wait));
+    }
+
+    let mut late_names = Vec::new();
+    for (name, waited) in names.into_iter().zip(join_all(limited_waits).await) {
         if waited.is_err() {
-            uninformed.push(node.name.clone());
+            late_names.push(name.clone());
         }
     }
-    uninformed
+    late_names
 }
 
 /// As [`uninformed_regions`], for the topology that this client has just changed.

@@ -119,7 +119,15 @@ async fn check_new_promises(operator: &Operator<'_>, group: &Group, old_voters: 
             is_up: true,
         }));
     };
-    let mut breaches = operator.assess().await.past_breaches(undo);
+    let assessment = operator.assess().await;
+    if assessment.registry.is_none() {
+        let problem = format!(
+            "group {} has moved, but group global has not said whether that breaks a promise: see `globalfs doctor`",
+            group.name
+        );
+        return Err(Failure::new(ErrorKind::Incomplete, problem));
+    }
+    let mut breaches = assessment.past_breaches(undo);
     let confirmed = operator.progress.ended_promises();
     breaches.retain(|breach| {
         breach

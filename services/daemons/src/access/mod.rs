@@ -59,6 +59,7 @@ impl Follower {
     /// has lost.
     pub async fn follow(mut self, client: Client, may_repair: bool, enforce: Box<dyn Fn(Access) + Send>) {
         enforce(self.known.clone());
+        let mut has_repair_failed = false;
         loop {
             if let Ok(Ok(Some(found))) = timeout(POLL_TIMEOUT, poll(&client, self.known.version)).await {
                 let merged = self.merge(&found);
@@ -73,7 +74,17 @@ impl Follower {
                     // All processes wait for a later version than their own, which may be from the dropped history.
                     let version = found.version.max(self.known.version).saturating_add(1);
                     let repair = AccessChange::Restore(Access { version, ..merged });
-                    let _next_time = timeout(POLL_TIMEOUT, client.update(FsOp::Access(Box::new(repair)))).await;
+                    let written = write_back(&client, repair).await;
+                    if let Err(error) = &written
+                        && !has_repair_failed
+                    {
+                        tracing::warn!(
+                            %error,
+                            "cannot write back the tenants' revocations that a failover has dropped; this node enforces \
+                             them and tries again; see `globalfs status`"
+                        );
+                    }
+                    has_repair_failed = written.is_err();
                 } else if is_newer {
                     self.remember(merged);
                 }
@@ -137,13 +148,34 @@ impl Follower {
     }
 }
 
+async fn write_back(client: &Client, repair: AccessChange) -> anyhow::Result<()> {
+    let outcome = timeout(POLL_TIMEOUT, client.update(FsOp::Access(Box::new(repair)))).await??;
+    outcome.map_err(|refusal| anyhow::anyhow!("group global has answered {refusal:?}"))?;
+    Ok(())
+}
+
 /// What [`Follower::write`] has saved, or the default if the file is missing, damaged or another cluster's.
 fn read<T: DeserializeOwned + Default>(file: &Path, fingerprint: &[u8]) -> T {
-    let bytes = fs::read(file).unwrap_or_default();
-    let saved = bytes
-        .strip_prefix(fingerprint)
-        .and_then(|rest| codec::decode(FILE_VERSION, rest, rest.len()).ok());
-    saved.unwrap_or_default()
+    if !file.exists() {
+        return T::default();
+    }
+    decode(file, fingerprint).unwrap_or_else(|error| {
+        tracing::warn!(
+            %error,
+            ?file,
+            "ignoring what this process had saved about tenants; check the disk, and after a failover compare `globalfs \
+             tenant list` with what was revoked"
+        );
+        T::default()
+    })
+}
+
+fn decode<T: DeserializeOwned>(file: &Path, fingerprint: &[u8]) -> anyhow::Result<T> {
+    let bytes = fs::read(file)?;
+    let Some(encoded) = bytes.strip_prefix(fingerprint) else {
+        anyhow::bail!("the file is damaged, or another cluster's");
+    };
+    Ok(codec::decode(FILE_VERSION, encoded, encoded.len())?)
 }
 
 /// The cluster's document, unless it has the version `known`. An older one means that a failover has lost changes.
