@@ -147,15 +147,37 @@ pub fn heals_alone(world: &World) -> Checked {
             let is_failing_copy = |point: &Value| point["what"].to_string().contains("copies of group");
             open.retain(|point| point["topic"] != "Imported files" && !(blames_source && is_failing_copy(point)));
         }
+        let mut is_kept = report["verdict"] == "kept";
+        if let Some(tree) = tree_with_bare_link(world, &report) {
+            let mut promises = items(&report["promises"]);
+            is_kept = promises.all(|promise| promise["verdict"] == "kept" || promise["subject"] == tree);
+            open.retain(|point| !point["what"].to_string().contains(&format!("the promise for {tree} ")));
+        }
         let open = Vec::from_iter(open.into_iter().map(|point| &point["what"]));
         require(
-            report["verdict"] == "kept" && open.is_empty(),
+            is_kept && open.is_empty(),
             "a cluster does not heal after a return",
             format!("{open:?} {}", report["promises"]),
         )
     })?;
     report::count("clusters that heal after a return");
     Ok(())
+}
+
+/// The surviving tree for which `doctor` blames a link of the search's own across its border. Only a person can remove
+/// that, and it may have executed after the promise was last seen kept.
+fn tree_with_bare_link<'a>(world: &World, report: &'a Value) -> Option<&'a str> {
+    let links = world.model.lock().bare_links.clone();
+    for promise in items(&report["promises"]).filter(|promise| promise["promise"] == "outlives any region") {
+        let reasons = promise["reasons"].to_string();
+        if links
+            .iter()
+            .any(|path| reasons.contains(&format!("entries such as {path} ")))
+        {
+            return promise["subject"].as_str();
+        }
+    }
+    None
 }
 
 /// What a person must do or decide about a finding. If the text ends with "and run", the remedy's commands work only

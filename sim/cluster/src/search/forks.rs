@@ -5,7 +5,7 @@
 //!
 //! - No directory takes writes on both sides.
 //! - Whatever a side has acknowledged is kept, saved or listed: see [`super::ledger`].
-//! - A group goes back to its region.
+//! - A group goes back to its region, unless the operator has drained all servers there.
 
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use sim_machine::{kernel, network};
 
 use super::checks;
 use super::ledger::{Grants, Ledger};
+use super::operator::saved_topology;
 use super::world::World;
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::{Done, Host, eventually, items};
@@ -208,7 +209,8 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
     let mut grants = Vec::new();
     for side in [near, far] {
         grants.push(Grants::make(&side.server)?);
-        if !world.model.lock().has_pinned_group && is_home(&world.fleet, &near.server, side.server.region)? {
+        let may_move_back = !world.model.lock().has_pinned_group && !is_drained(&side.server);
+        if may_move_back && is_home(&world.fleet, &near.server, side.server.region)? {
             homes.push(side.server.region);
         }
     }
@@ -249,6 +251,17 @@ fn give_up_living_servers(world: &mut World, random: &mut Rnd, near: &Side, far:
         })?;
     }
     checks::read_files(world)
+}
+
+/// Whether all servers of this one's region are marked as drained. A drain that was killed may have left a group on
+/// such a server, but no group moves to one.
+fn is_drained(server: &Host) -> bool {
+    let Some(topology) = saved_topology(server) else {
+        return false;
+    };
+    let drained = topology.roster.map(|roster| roster.drained).unwrap_or_default();
+    let mut nodes = topology.nodes.iter().filter(|node| !node.removed);
+    nodes.all(|node| node.region != REGIONS[server.region] || drained.contains(&node.name))
 }
 
 /// Runs a recovery, or two rival failovers. Returns the sides whose command has continued the cluster.

@@ -172,7 +172,7 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
             } else {
                 format!("--give-up {names}")
             };
-            let done = world.operator().run(&format!("{line} {option}"))?;
+            let mut done = world.operator().run(&format!("{line} {option}"))?;
 
             // Replicas that lag may not know of a server's removal. The operator does, and cannot start it again.
             let is_removed = |name: &&str| world.fleet.servers.iter().all(|host| host.name != *name);
@@ -184,6 +184,8 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
             {
                 world.model.lock().begin_loss("a recovery");
                 world.operator().run(&format!("{recovery} --yes"))?;
+                // The two commands may have used up the patience, so the failover is repeated at once.
+                done = world.operator().run(&format!("{line} {option}"))?;
             }
             done.expect(&FAILED_OVER)
         })?;

@@ -120,6 +120,8 @@ pub struct Model {
     pub has_shrunk_global: bool,
     /// An operator has chosen the members of a group, so the planner may leave that group alone.
     pub has_pinned_group: bool,
+    /// The paths of the links that were sent without a mount's check of the borders of surviving trees.
+    pub bare_links: Vec<String>,
     /// The latest failover has said that writes in a tree can fail, because a further region was down.
     pub was_warned_of_failing_writes: bool,
 }

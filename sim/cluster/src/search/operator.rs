@@ -353,18 +353,19 @@ fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
     }
 
     sleep(PROPAGATION);
-    let saved = |host: &Host| {
-        Some(Topology::load(
-            &Cluster::load(&host.config()).ok()?.node(&host.name).ok()?.data,
-        ))
-    };
     let mut entries = world
         .fleet
         .servers
         .iter()
-        .filter_map(saved)
+        .filter_map(saved_topology)
         .flat_map(|topology| topology.nodes);
     entries.any(|entry| entry.removed && entry.name == node)
+}
+
+/// The topology on a server's disk.
+pub fn saved_topology(host: &Host) -> Option<Topology> {
+    let cluster = Cluster::load(&host.config()).ok()?;
+    Some(Topology::load(&cluster.node(&host.name).ok()?.data))
 }
 
 /// Runs the lines in order. Returns the result of the first that fails, or else that of the last.

@@ -149,6 +149,7 @@ fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
     world.model.lock().files.remove(&old);
 
     let path = new_path(random, &tree);
+    world.model.lock().bare_links.push(path.clone());
     let mut change = Change::new(world, random, "linked by an older release", path, content);
     change.call.obeys_policy = false;
     change.start(world, move |Change { mount, path, .. }| {
