@@ -8,9 +8,11 @@
 //! names a tree, or a part of it, may weaken that tree. A command on a directory above never ends a survival that was
 //! asked for the tree itself: such a tree is *shielded*.
 
+use std::path::Path;
+
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::{Intent, IntentState, Survival};
-use metadata::wire::types::NodeRef;
+use metadata::wire::types::{FileKind, NodeRef};
 use multicast::ids::GroupId;
 
 /// The intent that holds at an inode which has none of its own, below the intent `outer`.
@@ -44,6 +46,13 @@ pub fn revived(mut intent: Intent, last: Option<&Intent>, outer: Option<&Intent>
         intent.policy = surviving_policy(&intent.policy, &survival.regions);
     }
     intent
+}
+
+/// Whether an intent that a walk has met belongs to the tree at `path`. A file with several names can be in several
+/// trees, and its own intent exempts it only from the one that has the path in that intent.
+#[must_use]
+pub fn is_inside(nested: &Intent, path: &str) -> bool {
+    nested.top.kind == FileKind::Directory || Path::new(&nested.path).starts_with(path)
 }
 
 /// Whether commands on the directories above must leave the tree protected.

@@ -4,6 +4,7 @@ mod config_file;
 pub(crate) mod feed;
 mod file;
 mod intents;
+mod links;
 mod paths;
 mod placement;
 mod policies;

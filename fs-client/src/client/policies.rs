@@ -6,14 +6,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use client_core::intents;
+use client_core::intents::{self, is_inside};
 use metadata::wire::copies::InodePolicy;
-use metadata::wire::registry::{Intent, IntentState};
+use metadata::wire::registry::Intent;
 use metadata::wire::types::FileKind;
 use parking_lot::Mutex;
 
+use super::links::WeakenedLinks;
 use super::paths::root;
 use super::{Client, TreeChange};
 use crate::error::Result;
@@ -86,7 +86,7 @@ impl TreeChange<'_> {
             top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).regions.is_empty();
         // A second walk then finds the entries that were created in the top meanwhile. It skips those in this set.
         let visited_children = &Mutex::new(BTreeSet::new());
-        let has_weakened_links = &AtomicBool::new(false);
+        let links = &WeakenedLinks::default();
         // A visit's context is its directory's path, and whether that directory is in a shielded tree. A visit returns
         // the context for the inode's entries, or `None` to skip them.
         let set = |visit: Visit<(Arc<str>, bool)>| async move {
@@ -104,7 +104,12 @@ impl TreeChange<'_> {
                 }
             }
 
-            let nested = self.registry.intent(node.ino).filter(|_| depth > 0);
+            let mut nested = self.registry.intent(node.ino).filter(|_| depth > 0);
+            // The intent of a file with several names belongs to the name for which it was given.
+            if nested.is_some_and(|intent| !is_inside(intent, &self.top.path)) && fs.attrs().attr(node).await?.nlink > 1
+            {
+                nested = None;
+            }
             let is_shielded = *is_parent_shielded || nested.is_some_and(intents::is_shielded);
             let next = |old: &InodePolicy| match is_shielded {
                 true => intents::shielded_policy(old, &change(old), |region| self.watcher.is_in_use(region)),
@@ -124,17 +129,10 @@ impl TreeChange<'_> {
 
             let present = fs.writes().inode_policy(node).await?;
             let mut policy = next(&present);
-            if node.kind == FileKind::File && !policy.covers(&present) && fs.attrs().attr(node).await?.nlink > 1 {
-                has_weakened_links.store(true, Ordering::Relaxed);
-                // Another name of the file may lie below a directory of a *host*: another group, below whose
-                // directories the file's group has had inodes. An *audit*, the walk that makes a tree follow its
-                // intent, would not restore a host's group policy. So the file keeps the regions of those policies.
-                let host_regions = self.registry.regions_of_hosts(node.home);
-                let kept = InodePolicy {
-                    sync: 0,
-                    ..present.filtered(|region| host_regions.contains(&region))
-                };
-                policy = policy.union(&kept);
+            if node.kind == FileKind::File && fs.attrs().attr(node).await?.nlink > 1 {
+                // Until its other names are known, such a file only gains.
+                links.note(node, &policy);
+                policy = policy.union(&present);
             }
             self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;
@@ -143,55 +141,27 @@ impl TreeChange<'_> {
 
         let start = (top, (Arc::from(self.top.path.as_str()), false));
         let done = fs.trees().walk(Walk::CONTENTS, start.clone(), set, &mut report).await?;
+        // Later this also has the other trees that are reopened.
+        let reached = self.rewritten();
+        self.weaken_links(links, &reached).await?;
         if is_cleared {
             self.note_dropped(&fs.writes().inode_policy(top).await?, &InodePolicy::default());
             fs.writes().set_inode_policy(top, &InodePolicy::default()).await?;
             // Entries that were created in the top meanwhile have inherited its old policy. This walk visits only
             // those.
             fs.trees().walk(Walk::CONTENTS, start, set, |_, _| {}).await?;
-        }
-        if has_weakened_links.load(Ordering::Relaxed) {
-            self.reopen_other_trees().await?;
+            self.weaken_links(links, &reached).await?;
         }
         Ok(done)
     }
 
     /// Adds to `dropped` the regions that `new` lacks, and the old `sync` if `new` lowers it.
-    fn note_dropped(&self, old: &InodePolicy, new: &InodePolicy) {
+    pub(super) fn note_dropped(&self, old: &InodePolicy, new: &InodePolicy) {
         let sync = if new.sync < old.sync { old.sync } else { 0 };
         let mut dropped = self.dropped.lock();
         *dropped = dropped.union(&InodePolicy {
             sync,
             ..old.filtered(|region| !new.regions.contains(&region))
         });
-    }
-
-    /// Marks the other trees' intents as to be applied again. A file whose policy was weakened may have further names
-    /// in any of those trees.
-    async fn reopen_other_trees(&self) -> Result<()> {
-        let rewritten = self.rewritten();
-        let is_other = |intent: &&Intent| {
-            intent.state == IntentState::Applied
-                && intent.top.ino != self.top.attr.ino
-                && !rewritten.contains(&intent.top.ino)
-        };
-        let others = Vec::from_iter(self.registry.intents().filter(is_other));
-        for intent in others {
-            match self
-                .rewrite(
-                    intent,
-                    Intent {
-                        state: IntentState::Applying,
-                        ..intent.clone()
-                    },
-                )
-                .await
-            {
-                // On `EBUSY` another command has changed the intent, and that command also applies it.
-                Ok(()) | Err(crate::Error::Posix(crate::Errno::EBUSY)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
     }
 }

@@ -6,6 +6,7 @@ mod buckets;
 mod caches;
 mod clouds;
 mod discarded;
+mod links;
 mod loss;
 mod mirrors;
 mod moves;

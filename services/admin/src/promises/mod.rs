@@ -20,7 +20,6 @@ mod suspension;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 
 use cluster::config::{Cluster, Region};
@@ -142,13 +141,8 @@ impl Enforcer<'_> {
         let wanted = &intent.policy.filtered(|region| !self.cluster.is_removed(region));
         let audit = &RefCell::new(Audit::default());
         let check = |visit: Visit<Arc<str>>| async move {
-            // A hard-linked file can be in several trees. Its own intent exempts it only from the tree that contains
-            // the path in that intent.
-            let is_inside = |nested: &Intent| {
-                nested.top.kind == FileKind::Directory || Path::new(&nested.path).starts_with(&top.path)
-            };
             if let Some(nested) = registry.intent(visit.node.ino).filter(|_| visit.depth > 0)
-                && (is_inside(nested) || fs.attrs().attr(visit.node).await?.nlink == 1)
+                && (client_core::intents::is_inside(nested, &top.path) || fs.attrs().attr(visit.node).await?.nlink == 1)
             {
                 audit.borrow_mut().has_nested = true;
                 return Ok(None);

@@ -1,0 +1,166 @@
+//! Weakens the data policy of files with several names.
+//!
+//! Such a file has the policies of all its names, but does not know where they are. So a change of one tree cannot tell
+//! by itself what the file may lose.
+//!
+//! The rule: while the tree is walked, the file only gains. Afterwards the other trees with an intent are searched for
+//! its names, and it loses only what none of them asks for. An interruption at any point leaves it too much, and never
+//! too little.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client_core::intents;
+use futures::{StreamExt, TryStreamExt, stream};
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::registry::{Intent, IntentState};
+use metadata::wire::types::{InodeId, NodeRef};
+use parking_lot::Mutex;
+
+use super::TreeChange;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::fs::{Visit, Walk};
+
+/// The files with several names that a walk has met.
+#[derive(Default)]
+pub(super) struct WeakenedLinks(Mutex<BTreeMap<InodeId, LinkedFile>>);
+
+struct LinkedFile {
+    node: NodeRef,
+    /// What the names that were found so far ask for.
+    wanted: InodePolicy,
+}
+
+impl WeakenedLinks {
+    /// Records what one name of a file asks for.
+    pub(super) fn note(&self, node: NodeRef, policy: &InodePolicy) {
+        let mut files = self.0.lock();
+        let file = files.entry(node.ino).or_insert_with(|| LinkedFile {
+            node,
+            wanted: policy.clone(),
+        });
+        file.wanted = file.wanted.union(policy);
+    }
+
+    fn take(&self) -> Vec<LinkedFile> {
+        std::mem::take(&mut *self.0.lock()).into_values().collect()
+    }
+
+    fn contains(&self, ino: InodeId) -> bool {
+        self.0.lock().contains_key(&ino)
+    }
+
+    /// Whether a name below this policy would keep any file from losing something.
+    fn is_any_short_of(&self, policy: &InodePolicy) -> bool {
+        self.0.lock().values().any(|file| !file.wanted.covers(policy))
+    }
+}
+
+impl TreeChange<'_> {
+    /// Takes from each of the files what none of its names asks for. `reached` has the tops of the nested intents that
+    /// the walk has changed.
+    pub(super) async fn weaken_links(&self, links: &WeakenedLinks, reached: &BTreeSet<InodeId>) -> Result<()> {
+        let checks = stream::iter(links.take()).map(|file| self.note_if_weakened(file, links));
+        checks
+            .buffer_unordered(Walk::CONTENTS.at_once)
+            .try_collect::<()>()
+            .await?;
+
+        for intent in self.registry.intents() {
+            // The walk has seen the names in the trees that this change reaches.
+            let is_changed = intent.top.ino == self.top.attr.ino || reached.contains(&intent.top.ino);
+            if !is_changed && links.is_any_short_of(&intent.policy) {
+                self.search_for_names(intent, links).await?;
+                self.reopen(intent).await?;
+            }
+        }
+
+        let changes = stream::iter(links.take()).map(|file| self.weaken(file));
+        changes.buffer_unordered(Walk::CONTENTS.at_once).try_collect().await
+    }
+
+    /// Keeps a file in `links` only if it is to lose something.
+    async fn note_if_weakened(&self, file: LinkedFile, links: &WeakenedLinks) -> Result<()> {
+        match self.client.fs.writes().inode_policy(file.node).await {
+            Ok(present) if !file.wanted.covers(&present) => links.note(file.node, &file.wanted),
+            Ok(_) | Err(Errno::ESTALE | Errno::ENOENT) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        Ok(())
+    }
+
+    /// Adds the policy of another tree to each of the files that has a name there.
+    async fn search_for_names(&self, intent: &Intent, links: &WeakenedLinks) -> Result<()> {
+        let trees = self.client.fs.trees();
+        let Some(top) = trees.find(intent.top, &intent.path).await? else {
+            return Ok(());
+        };
+        let look = |Visit { node, depth, .. }| {
+            if depth > 0 && self.begins_other_tree(node, &top.path) {
+                return std::future::ready(Ok(None));
+            }
+            if links.contains(node.ino) {
+                links.note(node, &intent.policy);
+            }
+            std::future::ready(Ok(Some(())))
+        };
+        trees
+            .walk(Walk::CONTENTS, (top.attr.node(), ()), look, |_, _| {})
+            .await?;
+        Ok(())
+    }
+
+    /// Whether the intent of the tree at `path` ends at this inode below it.
+    fn begins_other_tree(&self, node: NodeRef, path: &str) -> bool {
+        // The registry is from before this change, which may give its top the first intent.
+        if node.ino == self.top.attr.ino {
+            return intents::is_inside(&self.intent(), path);
+        }
+        let nested = self.registry.intent(node.ino);
+        nested.is_some_and(|nested| intents::is_inside(nested, path))
+    }
+
+    /// Has a tree checked again after this change, or by the nodes if that is interrupted. A rename into the tree may
+    /// have hidden a name from the search.
+    async fn reopen(&self, intent: &Intent) -> Result<()> {
+        if intent.state != IntentState::Applied {
+            return Ok(());
+        }
+        let reopened = Intent {
+            state: IntentState::Applying,
+            ..intent.clone()
+        };
+        match self.rewrite(intent, reopened).await {
+            // On `EBUSY` another command has changed the intent, and that command also applies it.
+            Ok(()) | Err(Error::Posix(Errno::EBUSY)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn weaken(&self, LinkedFile { node, wanted }: LinkedFile) -> Result<()> {
+        let writes = self.client.fs.writes();
+        let weakening = async {
+            let present = writes.inode_policy(node).await?;
+            // Another name may lie below a directory of a *host*: another group, below whose directories the file's
+            // group has had inodes. No intent has a host's group policy, so the file keeps the regions of all those.
+            let host_regions = self.registry.regions_of_hosts(node.home);
+            let needed = wanted.union(&InodePolicy {
+                regions: Vec::from_iter(host_regions),
+                sync: 0,
+            });
+            // Nothing is added here, because an intent may still name a region that has been removed.
+            let policy = InodePolicy {
+                sync: present.sync.min(needed.sync),
+                ..present.clone()
+            };
+            let policy = policy.filtered(|region| needed.regions.contains(&region));
+
+            self.note_dropped(&present, &policy);
+            writes.set_inode_policy(node, &policy).await
+        };
+        match weakening.await {
+            Ok(()) | Err(Errno::ESTALE | Errno::ENOENT) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
