@@ -406,3 +406,33 @@ fn synced_tree_takes_writes_right_after_a_failover_and_after_a_return_with_an_em
     cluster.globalfs_ok(&["region", "return", "us", "--yes"]);
     create(&cluster.path("eu", "eu/safe/with"), &[2; BLOB]).unwrap();
 }
+
+#[test]
+fn doctor_counts_a_rescued_blob_as_a_single_copy() {
+    let cluster = Cluster::up(Options::default().separate());
+    write(&cluster, "us/file", BLOB);
+    cluster.sync_all();
+    cluster.kill_for_good(&["us-1"]);
+    let list = cluster.folder().join("lost.json");
+    eventually("the failover", || {
+        let words = [
+            "region",
+            "failover",
+            "us",
+            "--to",
+            "eu",
+            "--yes",
+            "--list",
+            list.to_str().unwrap(),
+        ];
+        cluster.globalfs(&words).status.success().then_some(())
+    });
+
+    let risk = eventually("a sample of the blobs", || {
+        let report = json(&cluster, "doctor").1;
+        let mut points = report["points"].as_array().unwrap().iter();
+        let risk = points.find(|point| point["topic"] == "If a bucket dies").unwrap()["what"].to_string();
+        (!risk.contains("unknown")).then_some(risk)
+    });
+    assert!(risk.contains("can be lost in /us"), "{risk}");
+}

@@ -250,12 +250,13 @@ impl Losses<'_> {
             return false;
         }
 
-        // Otherwise the sample decides. A blob that an incomplete sample omits may exist only at its origin.
+        // Otherwise the sample decides. A blob that an incomplete sample omits may exist only at its origin. The blobs of a
+        // region that was given up or removed may have been rescued into any one bucket, which no row records.
         let is_there = |region: &u16| {
             self.facts
                 .regions
                 .get(region)
-                .is_some_and(|region| region.bucket_host == host)
+                .is_none_or(|region| region.bucket_host == host)
         };
         let is_at_risk = |(origin, sample): &(u16, BlobSample)| {
             let mut stored = sample.blobs.iter().map(|(_, places)| &places.stored);

@@ -21,6 +21,7 @@ use fs_client::Client;
 use futures::future::join_all;
 use maintenance::bucket_watch::sample;
 use maintenance_core::promise::BucketHealth;
+use metadata::wire::copies::BlobSample;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 use serde::Serialize;
@@ -116,6 +117,18 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
     examine_beside(client, cluster, probes, std::future::ready(Comparison::default())).await
 }
 
+/// A sample of the blobs of each group that answers in time.
+async fn draw_samples(
+    client: &Client,
+    cluster: &Cluster,
+    groups: Vec<GroupId>,
+) -> BTreeMap<GroupId, Vec<(u16, BlobSample)>> {
+    let draws = groups
+        .into_iter()
+        .map(async |group| Some((group, sample::draw(client, cluster, group).await?)));
+    join_all(draws).await.into_iter().flatten().collect()
+}
+
 /// As [`examine`], with a comparison of the imported files with their sources, which runs meanwhile.
 pub async fn examine_beside(
     client: &Client,
@@ -130,12 +143,7 @@ pub async fn examine_beside(
             false => status::ask(client, cluster, READ_TIMEOUT).await,
         }
     };
-    let drawing = join_all(
-        cluster
-            .groups
-            .iter()
-            .map(async |group| Some((group.id, sample::draw(client, cluster, group.id).await?))),
-    );
+    let drawing = draw_samples(client, cluster, cluster.groups.iter().map(|group| group.id).collect());
     let listing = async {
         let progress = timeout(READ_TIMEOUT, maintenance::backup::progress(client));
         let progress = if probes && cluster.backup_key.is_some() {
@@ -152,7 +160,7 @@ pub async fn examine_beside(
     // Which groups still need which sources. `false` accepts answers from replicas that lag.
     let importing = Dependence::ask(client, cluster, READ_TIMEOUT, false);
 
-    let (nodes, samples, places, history, gap, dependence, comparison) = tokio::join!(
+    let (nodes, mut samples, places, history, gap, dependence, comparison) = tokio::join!(
         asking,
         drawing,
         places(client),
@@ -168,6 +176,10 @@ pub async fn examine_beside(
 
     let assessment = Assessment::make(client, cluster, &nodes).await;
     let groups = status::views(cluster, &nodes);
+    // After a failover, a new client spends its first attempt on the lost voters that its configuration names.
+    let mut unsampled = Vec::from_iter(&groups);
+    unsampled.retain(|view| view.has_primary && !samples.contains_key(&view.group.id));
+    samples.extend(draw_samples(client, cluster, unsampled.iter().map(|view| view.group.id).collect()).await);
     let live = Vec::from_iter(
         cluster
             .nodes
@@ -181,7 +193,7 @@ pub async fn examine_beside(
         facts: &assessment.facts,
         live,
         places,
-        samples: samples.into_iter().flatten().collect(),
+        samples,
         has_promises: !assessment.promises.is_empty(),
     };
 
