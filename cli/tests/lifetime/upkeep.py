@@ -14,6 +14,7 @@ def change_a_policy(life: Life) -> None:
     regions = life.random.sample(life.cluster.regions(), life.random.choice([1, 2, 2, 3]))
     sync = ["--sync", 1] if path != "/" and len(regions) > 1 else []
     life.operator.run("data set", path, "--regions", ",".join(regions), *sync)
+    life.operator.run("data log-first", "anywhere" if len(regions) > 1 else "within-policy", codes=(0, 6))
 
 
 @step()

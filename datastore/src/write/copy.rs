@@ -129,16 +129,6 @@ impl BlobStore {
         .await
     }
 
-    /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such
-    /// one.
-    pub async fn describe_stored(&self, id: BlobId, len_bytes: u32, region: Region) -> Result<Option<BlobRef>> {
-        let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-        if len_bytes > self.shared.limits.blob_len_bytes_max {
-            return Ok(None);
-        }
-        self.shared.read_stored(backend, id, len_bytes).await
-    }
-
     /// True if the stamps of two regions' buckets prove that they are not one bucket under two spellings.
     pub async fn are_separate(&self, one: Region, other: Region) -> bool {
         let stamp = async |region| {

@@ -4,7 +4,7 @@
 //! *introduction*, which the node checks against the *access document*: the tenants and their rights. Each later
 //! request is checked against the resulting `Admission`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,12 +12,13 @@ use std::time::Duration;
 use metadata::rows::sessions::has_room_for_session;
 use metadata::wire::access::{Access, Denial, Introduction, KeyVersion, Secret};
 use metadata::wire::codec;
-use metadata::wire::operate::OPERATOR;
+use metadata::wire::operate::{BlobCheck, OPERATOR};
 use metadata::wire::protocol::{Reply, Request, ToClient, ToNode};
 use metadata::wire::subvolume::{Amount, Label, Room};
-use metadata::wire::types::TimeNs;
+use metadata::wire::types::{BlobId, TimeNs};
 use multicast::Moment;
 use multicast::ids::GroupId;
+use multicast::membership::Membership;
 use net::{Incoming, Role};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -62,6 +63,12 @@ pub trait NodeServices: Send + Sync {
 
     /// Replays a group's backup if it goes further than this log. Blocks for as long as that takes.
     fn backup_beyond(&self, group: GroupId, log: LogEnd) -> Result<BackupSearch, String>;
+
+    /// Reads blobs in a bucket, and returns the sound ones.
+    fn check_blobs(&self, check: BlobCheck) -> Pin<Box<dyn Future<Output = Result<Vec<BlobId>, String>> + Send>>;
+
+    /// Whether contents that these regions may have can go into the log of a group with these members.
+    fn may_log(&self, group: GroupId, members: &Membership, allowed_regions: &BTreeSet<u16>) -> bool;
 }
 
 /// The node's access document and its tenants' clients. Until it has a document, it admits no tenant.

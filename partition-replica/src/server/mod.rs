@@ -6,6 +6,7 @@ mod budget;
 pub mod client;
 pub mod generations;
 mod levels;
+mod log_first;
 pub mod older_clients;
 mod operate;
 pub mod peers;

@@ -180,6 +180,18 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             let round = shared.probe_requests.lock().add(samples);
             ticket.reply(Reply::Operated(Operated::Probing(round)));
         }
+        (Operation::CheckBlobs(check), _) => {
+            let Some(services) = shared.access.services() else {
+                return refuse(ticket, Refusal::Failed("the node is starting".into()));
+            };
+            let checking = services.check_blobs(check);
+            tokio::spawn(async move {
+                match checking.await {
+                    Ok(sound) => ticket.reply(Reply::Operated(Operated::SoundBlobs(sound))),
+                    Err(problem) => refuse(ticket, Refusal::Failed(problem)),
+                }
+            });
+        }
         (Operation::Purge { through }, _) => {
             on_disk(shared, ticket, |shared| {
                 shared

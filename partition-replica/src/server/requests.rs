@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::access::{self, EXPENSIVE_REQUEST};
 use super::client::{Client, InFlightMax, RequestClass, Ticket};
-use super::{levels, operate};
+use super::{levels, log_first, operate};
 use crate::config::Limits;
 use crate::group::mailbox::{Burst, Input};
 use crate::group::view::PendingRead;
@@ -254,7 +254,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 group.view.subscribe(session, ticket);
             }
         }
-        Request::Update { group, command } => {
+        Request::Update { group, mut command } => {
             // A restore or a failover has continued the cluster without this node.
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
@@ -273,7 +273,8 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                     elsewhere: Vec::new(),
                 });
             }
-            if let Some(group) = unknown_group(shared, &command) {
+            let op = single_group_op(&command);
+            if let Some(group) = unknown_group(shared, &command, op.as_ref()) {
                 // While the lookup runs the client may retry. Once it has failed, the group counts as nonexistent.
                 if shared.router.discover_members(group) {
                     return ticket.reply(unavailable(group, "no node has reported the group's members yet"));
@@ -285,6 +286,12 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                     is_noted: false,
                     elsewhere: Vec::new(),
                 });
+            }
+            // A tenant's payload has another encoding, and no tenant's mount commits files to the log first.
+            if let Some(op) = op
+                && !codec::is_from_tenant(&command.payload)
+            {
+                log_first::withhold_bytes(shared, group, op, &mut command);
             }
             to_thread(shared, group, ticket, burst, |ticket| Input::Submit {
                 command: Arc::new(command),
@@ -431,20 +438,21 @@ fn touches(command: &Command, global: Key) -> bool {
 
 /// Finds a destination or placement that is not known here, perhaps because it was founded recently. Nothing may be
 /// placed in a group that does not exist. The check does not depend on the state, so a refusal is never logged.
-fn unknown_group(shared: &NodeContext, command: &Command) -> Option<GroupId> {
-    let is_unknown = |group: &GroupId| !shared.router.members().knows(*group);
-    let placed = || match codec::decode_op(&command.payload) {
-        Ok(FsOp::SetPlacement { placement, .. }) => Some(placement),
+fn unknown_group(shared: &NodeContext, command: &Command, op: Option<&FsOp>) -> Option<GroupId> {
+    let placement = match op {
+        Some(FsOp::SetPlacement { placement, .. }) => Some(*placement),
         _ => None,
     };
-    let named = command.groups().find(is_unknown);
-    named.or_else(|| {
-        if command.is_multi_group() {
-            None
-        } else {
-            placed().filter(is_unknown)
-        }
-    })
+    let mut named = command.groups().chain(placement);
+    named.find(|group| !shared.router.members().knows(*group))
+}
+
+/// The operation of a command of one group, if it can be decoded.
+fn single_group_op(command: &Command) -> Option<FsOp> {
+    if command.is_multi_group() {
+        return None;
+    }
+    codec::decode_op(&command.payload).ok()
 }
 
 /// Returns the group's replica with the ticket, or answers `UnknownGroup` if this node has no such replica.

@@ -4,10 +4,11 @@
 //! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at
 //! its shard, with no conclusion.
 //!
-//! A *shard* is one of the 256 sub-folders over which a bucket's blobs are spread. To *trim* is to delete a copy that
-//! no policy wants in this bucket.
+//! A *shard* is one of the 256 sub-folders over which a bucket's blobs are spread. A *surplus* object is the copy of a
+//! blob that the rows do not want in this bucket; a scrub can pass those to a [trim](crate::trim).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::SystemTime;
 
 use cluster::config::{Cluster, Region};
@@ -17,18 +18,17 @@ use datastore::{BlobStore, ListedObject};
 use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
-use futures::{StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use metadata::check::ScanFact;
 use metadata::check::survey::Survey;
 use metadata::wire::copies::{Places, TASKS_MAX};
-use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, BlobRef};
-use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
 use crate::spill::Spill;
-use crate::survey;
+use crate::trim::{BATCH_BLOBS, Trimmed, Trimmer};
+use crate::{places, survey};
 
 /// The shards of a bucket.
 pub const SHARDS: u16 = 256;
@@ -36,8 +36,6 @@ pub const SHARDS: u16 = 256;
 const SHARDS_AT_ONCE: usize = 8;
 /// Objects of one shard that are read at once.
 const READS_AT_ONCE: usize = 8;
-/// Groups that are asked at once. Each shard with suspects asks them all, and most are far away.
-const GROUPS_AT_ONCE: usize = 32;
 /// Findings that are kept by name.
 const NAMED_MAX: usize = 1000;
 
@@ -55,8 +53,8 @@ pub struct Scrub<'a> {
     pub region: &'a Region,
     /// Read every blob and compare its checksum.
     pub reads_content: bool,
-    /// Delete the copies that no policy wants.
-    pub trims: bool,
+    /// Gets the copies that no policy wants.
+    pub trimmer: Option<&'a Trimmer<'a>>,
     /// Counts rows, and then shards.
     pub counter: Counter,
 }
@@ -81,8 +79,14 @@ pub struct Findings {
     pub unknown: u64,
     /// Files refer to them, and no policy wants them in this bucket.
     pub unwanted: u64,
+    /// Their total size.
+    #[serde(default)]
+    pub unwanted_bytes: u64,
     /// The unwanted copies that were deleted.
     pub trimmed: u64,
+    /// Their total size.
+    #[serde(default)]
+    pub trimmed_bytes: u64,
     /// Objects among the blobs that are not named like one.
     pub foreign: u64,
     /// The first lost, damaged, archived and unknown ones.
@@ -103,7 +107,32 @@ pub struct Finding {
 /// Each object's length and time.
 type Listing = BTreeMap<BlobId, (u64, SystemTime)>;
 
+/// The blobs of the groups' rows, by shard.
+#[derive(Default)]
+struct Recorded {
+    /// Those that the region counts as having.
+    expected: Spill,
+    /// For a trim, those that are not wanted here, whether the bucket has them or not.
+    unwanted: Spill,
+}
+
+/// The result of comparing one shard.
+#[derive(Default)]
+struct Compared {
+    findings: Findings,
+    /// For a trim, the surplus objects. `findings` does not count them as unwanted yet.
+    surplus: Vec<BlobRef>,
+}
+
 impl Findings {
+    /// Adds what a batch of a trim has found and done.
+    pub fn add_trimmed(&mut self, batch: Trimmed) {
+        self.unwanted += batch.unwanted.blobs;
+        self.unwanted_bytes += batch.unwanted.bytes;
+        self.trimmed += batch.deleted.blobs;
+        self.trimmed_bytes += batch.deleted.bytes;
+    }
+
     /// Adds the findings of the shard `next_shard`, which is then done.
     fn add_shard(&mut self, shard: Findings) {
         self.next_shard += 1;
@@ -114,7 +143,7 @@ impl Findings {
         self.archived += shard.archived;
         self.unknown += shard.unknown;
         self.unwanted += shard.unwanted;
-        self.trimmed += shard.trimmed;
+        self.unwanted_bytes += shard.unwanted_bytes;
         self.foreign += shard.foreign;
 
         let room = NAMED_MAX.saturating_sub(self.named.len());
@@ -140,35 +169,65 @@ impl Scrub<'_> {
             .confirm(self.bucket())
             .await
             .or_kind(ErrorKind::Unavailable)?;
-        let spill = self.expected().await?;
+        let recorded = self.recorded().await?;
         self.counter.set_subject(format!("bucket of {}", self.region.name));
         self.counter.set_total(SHARDS.into());
         self.counter.set_done(findings.next_shard.into());
 
-        // Each shard is counted apart, so that a failure leaves no partial counts.
-        let compare = |shard: u16| {
-            let expected = spill.records(shard.into()).map(BTreeSet::from_iter);
-            async move {
-                let mut found = Findings::default();
-                self.compare(shard as u8, expected?, &mut found).await.map(|()| found)
-            }
-        };
-        // A failure cancels the later shards, but a trim must reach its last step. Reading contents is limited by
-        // bandwidth and memory, not by round trips.
-        let at_once = if self.trims || self.reads_content {
-            1
-        } else {
-            SHARDS_AT_ONCE
-        };
-        let mut compared = futures::stream::iter(findings.next_shard..SHARDS)
-            .map(compare)
-            .buffered(at_once);
-        while let Some(found) = compared.try_next().await? {
-            findings.add_shard(found);
+        if let Some(trimmer) = self.trimmer {
+            return self.run_with_trim(trimmer, &recorded, findings, save).await;
+        }
+        let mut compared = self.compare_shards(&recorded, findings.next_shard..SHARDS);
+        while let Some(shard) = compared.try_next().await? {
+            findings.add_shard(shard.findings);
             self.counter.set_done(findings.next_shard.into());
             save(findings);
         }
         Ok(())
+    }
+
+    /// Takes turns between comparing and trimming. A shard counts as done only when its surplus is trimmed, and that
+    /// waits until the shards have enough for a batch.
+    async fn run_with_trim(
+        &self,
+        trimmer: &Trimmer<'_>,
+        recorded: &Recorded,
+        findings: &mut Findings,
+        mut save: impl FnMut(&Findings),
+    ) -> Result {
+        let mut untrimmed_shards = Vec::new();
+        let mut surplus = Vec::new();
+        for first in (findings.next_shard..SHARDS).step_by(SHARDS_AT_ONCE) {
+            let end = SHARDS.min(first + SHARDS_AT_ONCE as u16);
+            let mut compared = self.compare_shards(recorded, first..end);
+            while let Some(shard) = compared.try_next().await? {
+                untrimmed_shards.push(shard.findings);
+                surplus.extend(shard.surplus);
+            }
+
+            if surplus.is_empty() || surplus.len() >= BATCH_BLOBS || end == SHARDS {
+                for batch in std::mem::take(&mut surplus).chunks(BATCH_BLOBS) {
+                    findings.add_trimmed(trimmer.trim_listed(batch).await?);
+                    let subject = format!("bucket of {}, {} trimmed", self.region.name, findings.trimmed);
+                    self.counter.set_subject(subject);
+                }
+                for shard in untrimmed_shards.drain(..) {
+                    findings.add_shard(shard);
+                }
+                save(findings);
+            }
+            self.counter.set_done(end.into());
+        }
+        Ok(())
+    }
+
+    /// Each shard is counted apart, so that a failure leaves no partial counts.
+    fn compare_shards(&self, recorded: &Recorded, shards: Range<u16>) -> impl Stream<Item = Result<Compared>> + Unpin {
+        // Reading contents is limited by bandwidth and memory, not by round trips.
+        let at_once = if self.reads_content { 1 } else { SHARDS_AT_ONCE };
+        futures::stream::iter(shards)
+            .map(move |shard| self.compare(recorded, shard as u8))
+            .buffered(at_once)
     }
 
     fn bucket(&self) -> datastore::Region {
@@ -182,12 +241,13 @@ impl Scrub<'_> {
         places.stored.contains(&own) || (places.stored.is_empty() && places.wanted().any(|region| region == own))
     }
 
-    /// The blobs that the region counts as having, by shard, in a store that overflows to a temporary file. Imported
-    /// blobs that are in no bucket of the cluster yet are left out. A replica that lags only puts some blobs off until
-    /// the next scrub.
-    async fn expected(&self) -> Result<Spill> {
+    /// Reads the rows into stores that overflow to temporary files. Imported blobs that are in no bucket of the cluster
+    /// yet are left out. A replica that lags only puts some blobs off until the next scrub.
+    async fn recorded(&self) -> Result<Recorded> {
         let (endpoint, _) = connect::endpoint(self.cluster, self.client_options)?;
-        let (members, mut spill) = (Members::ask(self.client, self.cluster).await, Spill::default());
+        let members = Members::ask(self.client, self.cluster).await;
+        let mut recorded = Recorded::default();
+        let sharing = self.cluster.sharing_bucket(self.region);
         for group in &self.cluster.groups {
             let mut nodes = members.readable(group.id);
             // A node reads its own region's replica; an operator wants the newest, and voters come first.
@@ -208,7 +268,12 @@ impl Scrub<'_> {
                     ScanFact::Held { blob, places, .. }
                         if self.expects(&places) && !places.is_only_in_source(&blob) =>
                     {
-                        spill.push(blob.id.shard().into(), &blob)
+                        recorded.expected.push(blob.id.shard().into(), &blob)
+                    }
+                    ScanFact::Held { blob, places, .. }
+                        if self.trimmer.is_some() && !places.wanted().any(|region| sharing.contains(&region)) =>
+                    {
+                        recorded.unwanted.push(blob.id.shard().into(), &blob)
                     }
                     _ => Ok(()),
                 };
@@ -231,11 +296,14 @@ impl Scrub<'_> {
             done?;
         }
         endpoint.close().await;
-        Ok(spill)
+        Ok(recorded)
     }
 
     /// Lists one shard. Expected blobs that are suspect go to `repair`, and unexpected objects to `classify`.
-    async fn compare(&self, shard: u8, expected: BTreeSet<BlobRef>, findings: &mut Findings) -> Result {
+    async fn compare(&self, recorded: &Recorded, shard: u8) -> Result<Compared> {
+        let mut compared = Compared::default();
+        let findings = &mut compared.findings;
+        let expected: BTreeSet<BlobRef> = BTreeSet::from_iter(recorded.expected.records(shard.into())?);
         let mut listed = Listing::new();
         let mut objects = self.store.list(self.bucket(), Some(shard));
         while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
@@ -266,10 +334,15 @@ impl Scrub<'_> {
         for blob in expected.iter() {
             listed.remove(&blob.id);
         }
+        for blob in recorded.unwanted.records::<BlobRef>(shard.into())? {
+            if listed.remove(&blob.id).is_some() {
+                compared.surplus.push(blob);
+            }
+        }
         for batch in listed.keys().copied().collect::<Vec<_>>().chunks(TASKS_MAX) {
             self.classify(batch, &listed, findings).await?;
         }
-        Ok(())
+        Ok(compared)
     }
 
     /// Reads the suspects, and reports the bad ones to the groups that still expect them, which request new copies.
@@ -288,15 +361,10 @@ impl Scrub<'_> {
                 is_sound => bad.extend((!is_sound.or_kind(ErrorKind::Unavailable)?).then_some(blob)),
             }
         }
-        let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
-        let counts = |places: &Places| self.expects(places);
-        let report = |group: GroupId| {
-            let is_expected = |blob: &&BlobRef| known.get(&blob.id).and_then(|all| all.get(&group)).is_some_and(counts);
-            self.report_missing(group, bad.iter().filter(is_expected).cloned().collect())
-        };
-        self.in_all_groups(report).await?;
-
-        for (&blob, _) in known.iter().filter(|(_, all)| all.values().any(counts)) {
+        let reported = places::report_missing(self.client, self.cluster, self.region, &bad, |places| {
+            self.expects(places)
+        });
+        for blob in reported.await? {
             let (count, kind) = if listed.contains_key(&blob) {
                 (&mut findings.damaged, "damaged")
             } else {
@@ -308,44 +376,13 @@ impl Scrub<'_> {
         Ok(())
     }
 
-    async fn report_missing(&self, home: GroupId, blobs: Vec<BlobRef>) -> Result {
-        if blobs.is_empty() {
-            return Ok(());
-        }
-        let outcome = self
-            .client
-            .update(FsOp::Missing {
-                home,
-                region: self.region.number,
-                blobs,
-            })
-            .await;
-        outcome.map_err(client_failure)?.map(drop).map_err(|error| {
-            Failure::new(
-                ErrorKind::Other,
-                format!("group {home} rejected the scrub's report: {error:?}"),
-            )
-        })
-    }
-
     /// Decides on objects that the rows did not expect.
     async fn classify(&self, blobs: &[BlobId], listed: &Listing, findings: &mut Findings) -> Result {
-        let (known, sharing) = (self.places(blobs).await?, self.cluster.sharing_bucket(self.region));
-        let mut is_proven = false;
-        for (&blob, all) in &known {
-            if !all
-                .values()
-                .flat_map(Places::wanted)
-                .any(|region| sharing.contains(&region))
-            {
+        let known = places::ask(self.client, self.cluster, blobs).await?;
+        for (blob, by_group) in &known {
+            if !places::is_wanted_in(self.cluster, self.region, by_group.values()) {
                 findings.unwanted += 1;
-                if self.trims && !is_proven {
-                    crate::ownership::prove(self.client, self.cluster, self.region).await?;
-                    is_proven = true;
-                }
-                if self.trims && self.trim(blob, listed[&blob].0, all).await? {
-                    findings.trimmed += 1;
-                }
+                findings.unwanted_bytes += listed[blob].0;
             }
         }
         let is_old = |blob: &BlobId| {
@@ -380,79 +417,5 @@ impl Scrub<'_> {
             findings.name(blob, "unknown");
         }
         Ok(())
-    }
-
-    /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes. True if it did.
-    async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
-        let Ok(len) = u32::try_from(len) else { return Ok(false) };
-        let Some(here) = self
-            .store
-            .describe_stored(id, len, self.bucket())
-            .await
-            .or_kind(ErrorKind::Unavailable)?
-        else {
-            return Ok(false);
-        };
-        let mut is_elsewhere = false;
-        for region in known
-            .values()
-            .flat_map(|places| &places.stored)
-            .copied()
-            .map(datastore::Region)
-        {
-            // Unless the other bucket has its own stamp (the object that names its owner), it may be this very bucket
-            // under another spelling.
-            is_elsewhere = is_elsewhere
-                || (self.store.confirm(region).await.is_ok()
-                    && self.store.are_separate(region, self.bucket()).await
-                    && self.store.verify(&here, region).await.unwrap_or(false));
-        }
-        if !is_elsewhere {
-            return Ok(false);
-        }
-        if let Some((_, error)) = self
-            .store
-            .delete_fenced(&[here.id], Some(self.bucket()), self.cluster.epoch)
-            .await
-            .pop()
-        {
-            return Err(Failure::new(ErrorKind::Other, error));
-        }
-        // A new policy may just have counted the deleted object as its copy. The copy is then requested again.
-        for (group, places) in self.places(&[id]).await?.into_values().flatten() {
-            if places.wanted().any(|region| region == self.region.number) {
-                self.report_missing(group, vec![BlobRef::new(id, len, here.crc32c)])
-                    .await?;
-            }
-        }
-        Ok(true)
-    }
-
-    /// For each blob that a file refers to, what its groups say now.
-    async fn places(&self, blobs: &[BlobId]) -> Result<BTreeMap<BlobId, BTreeMap<GroupId, Places>>> {
-        let mut known: BTreeMap<BlobId, BTreeMap<GroupId, Places>> = BTreeMap::new();
-        if blobs.is_empty() {
-            return Ok(known);
-        }
-
-        let ask = |group| async move { Ok((group, self.client.places(group, blobs).await.map_err(client_failure)?)) };
-        for (group, answers) in self.in_all_groups(ask).await? {
-            for (blob, places) in blobs.iter().zip(answers) {
-                if let Some(places) = places {
-                    known.entry(*blob).or_default().insert(group, places);
-                }
-            }
-        }
-        Ok(known)
-    }
-
-    /// Runs `work` for all groups concurrently.
-    async fn in_all_groups<T, F: Future<Output = Result<T>>>(&self, work: impl Fn(GroupId) -> F) -> Result<Vec<T>> {
-        let groups = Vec::from_iter(self.cluster.groups.iter().map(|group| group.id));
-        futures::stream::iter(groups)
-            .map(work)
-            .buffered(GROUPS_AT_ONCE)
-            .try_collect()
-            .await
     }
 }

@@ -225,7 +225,7 @@ impl Schedule {
                 store,
                 region,
                 reads_content: false,
-                trims: false,
+                trimmer: None,
                 counter,
             };
             let save = |findings: &Findings| {

@@ -33,14 +33,15 @@ const IN_NEITHER: Reasons = &[
 const NOT_DRAWN: Reasons = &[(
     "a step of its own runs it",
     "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
-          backup restore, node set, token revoke, import, source adopt, source remove, source unfollow",
+          backup restore, node set, token revoke, import, source adopt, source remove, source unfollow, \
+          data log-first",
 )];
 
 /// The further commands that the table may lack.
 const WITHOUT_CELLS: Reasons = &[
     (
         "it changes no tree, replica or bucket",
-        "cache, identity, tenant, join, key, history, snapshot, node set, token, source unfollow",
+        "cache, identity, tenant, join, key, history, snapshot, node set, token, source unfollow, data log-first",
     ),
     (
         "it only adds",

@@ -3,6 +3,7 @@
 //! A blob is stored in the bucket of the region that wrote it. The policy of its group, and that of its file, name the
 //! further regions that keep a copy.
 
+mod log_first;
 mod scrub;
 mod set;
 mod status;
@@ -85,11 +86,23 @@ a bucket could not be compared to its end.")]
     /// Scrub, and delete the copies that no policy requires any more
     #[command(after_help = "Examples:
   globalfs data set /mnt/globalfs --regions us,eu && globalfs data status --wait
+  globalfs data trim ap --dry-run                    how many copies and bytes would go
   globalfs data trim ap
+  globalfs data trim ap --path /mnt/globalfs/models  only the files there
 
-A copy is deleted only after its bytes were found in a region that is meant to have them. Originals always stay. Do \
-not trim a bucket that is being preloaded for a policy that is not set yet.")]
-    Trim(scrub::ScrubArgs),
+A copy is deleted only after a node has read the blob in a region that is meant to have it, so no contents travel \
+between regions. Originals always stay. Do not trim a bucket that is being preloaded for a policy that is not set yet.")]
+    Trim(scrub::TrimArgs),
+    /// Show or choose where new files of up to 64 KiB may rest in the nodes' logs before their upload
+    #[command(after_help = "Examples:
+  globalfs data log-first
+  globalfs data log-first anywhere        faster small files, also if replicas are in regions that no policy names
+  globalfs data log-first within-policy   the default
+
+A series of small files is written faster if it is committed to the nodes first. Their contents then reach every \
+replica of their directory, and its backup. By default that happens only if all of those are in the writer's region \
+or in regions of the file's policy.")]
+    LogFirst(log_first::LogFirstArgs),
     /// Show which copies are still missing, since when, and why
     #[command(after_help = "Examples:
   globalfs data status
@@ -122,9 +135,19 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
         return runtime.block_on(with_client(&target.cluster, &options, work));
     }
 
-    let (cluster, region) = find::current(globals)?;
+    let mut trimmed_path = None;
+    let (cluster, region) = match &args.action {
+        Action::Trim(scrub::TrimArgs { path: Some(path), .. }) => {
+            let target = Target::find(globals, path)?;
+            trimmed_path = Some(target.path);
+            (target.cluster, target.region)
+        }
+        _ => find::current(globals)?,
+    };
     let options = match args.action {
-        Action::Scrub(_) | Action::Trim(_) => ClientOptions::tool(&cluster, region.as_deref(), args.deadline.0)?,
+        Action::Scrub(_) | Action::Trim(_) | Action::LogFirst(_) => {
+            ClientOptions::tool(&cluster, region.as_deref(), args.deadline.0)?
+        }
         Action::Set(_) | Action::List { .. } | Action::Status(_) => {
             ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?
         }
@@ -139,10 +162,11 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
         };
         match &args.action {
             Action::Status(status_args) => status::run(operator, client_options, status_args, json).await,
-            Action::Scrub(scrub_args) | Action::Trim(scrub_args) => {
-                let trims = matches!(args.action, Action::Trim(_));
-                scrub::run(operator, client_options, scrub_args, trims, json).await
+            Action::Scrub(scrub_args) => scrub::scrub(operator, client_options, scrub_args, json).await,
+            Action::Trim(trim_args) => {
+                scrub::trim(operator, client_options, trim_args, trimmed_path.as_deref(), json).await
             }
+            Action::LogFirst(log_first_args) => log_first::run(client, cluster, log_first_args, json).await,
             Action::List { depth } => list(client, cluster, *depth, json).await,
             Action::Set(_) => unreachable!("`data set` has its own client"),
         }

@@ -1,12 +1,15 @@
 //! `globalfs data scrub` and `globalfs data trim`. A *scrub* compares a bucket with the metadata. A *trim* is a scrub
-//! that also deletes the *unwanted* copies: those that no policy requires.
+//! that also deletes the *unwanted* copies: those that no policy requires. With a path, it only does the latter.
 //!
 //! A bucket is compared in parts (*shards*), so that an interrupted scrub can resume.
 //!
 //! A blob is *lost* if the bucket should have it and does not, *damaged* if its bytes are wrong, and *unknown* if no
 //! file refers to it although it is older than `timeouts.stray`.
 
+use std::path::PathBuf;
+
 use admin::data::scrub::{self, Plan, Scrubbed};
+use admin::data::trim_tree;
 use admin::operator::Operator;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -35,17 +38,99 @@ pub struct ScrubArgs {
     from: u16,
 }
 
-pub async fn run(
+#[derive(Debug, Args)]
+pub struct TrimArgs {
+    #[command(flatten)]
+    scrub: ScrubArgs,
+    /// Only the copies of the files at and below this path, without a scrub
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["content", "from"])]
+    pub path: Option<PathBuf>,
+    /// Only count the copies and their bytes
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// What becomes of unwanted copies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Unwanted {
+    Reported,
+    /// A dry run of a trim.
+    Previewed,
+    Deleted,
+}
+
+impl TrimArgs {
+    fn unwanted(&self) -> Unwanted {
+        if self.dry_run {
+            Unwanted::Previewed
+        } else {
+            Unwanted::Deleted
+        }
+    }
+}
+
+pub async fn scrub(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
     args: &ScrubArgs,
-    trims: bool,
+    json: bool,
+) -> Result<Exit> {
+    scrub_buckets(operator, client_options, args, Unwanted::Reported, json).await
+}
+
+/// Trims whole buckets, or the tree at `path` in the volume.
+pub async fn trim(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    args: &TrimArgs,
+    path: Option<&str>,
+    json: bool,
+) -> Result<Exit> {
+    let Some(path) = path else {
+        return scrub_buckets(operator, client_options, &args.scrub, args.unwanted(), json).await;
+    };
+
+    let all = trim_tree::run(operator, client_options, path, &args.scrub.regions, args.dry_run).await?;
+    if json {
+        let mut buckets = Vec::new();
+        for Scrubbed {
+            region,
+            findings,
+            problem,
+        } in &all
+        {
+            let found = json!({
+                "unwanted": findings.unwanted, "unwanted_bytes": findings.unwanted_bytes,
+                "trimmed": findings.trimmed, "trimmed_bytes": findings.trimmed_bytes,
+            });
+            buckets.push(json!({ "region": region.name, "found": found, "problem": problem }));
+        }
+        say!("{}", json!({ "schema": 1, "path": path, "buckets": buckets }));
+    } else {
+        show_unwanted(&all, args.unwanted());
+    }
+
+    for scrubbed in &all {
+        if let Some(problem) = &scrubbed.problem {
+            let problem = format!("bucket of {}: {problem}; repeat the command", scrubbed.region.name);
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn scrub_buckets(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    args: &ScrubArgs,
+    unwanted: Unwanted,
     json: bool,
 ) -> Result<Exit> {
     let plan = Plan {
         regions: &args.regions,
         reads_content: args.content,
-        trims,
+        trims: unwanted != Unwanted::Reported,
+        is_dry_run: unwanted == Unwanted::Previewed,
         first_shard: args.from,
     };
     let all = scrub::run(operator, client_options, &plan).await?;
@@ -60,7 +145,7 @@ pub async fn run(
             json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() })
         );
     } else {
-        show(&all, trims);
+        show(&all, unwanted);
     }
 
     let stopped = all.iter().filter_map(
@@ -89,7 +174,8 @@ pub async fn run(
     }
 }
 
-fn show(all: &[Scrubbed<'_>], trims: bool) {
+fn show(all: &[Scrubbed<'_>], unwanted: Unwanted) {
+    let trims = unwanted == Unwanted::Deleted;
     let last = if trims { "trimmed" } else { "unwanted" };
     let mut table =
         Table::new(["bucket", "blobs", "bytes", "lost", "damaged", "unknown", last]).right(&[1, 2, 3, 4, 5, 6]);
@@ -138,9 +224,34 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
     if any(|found| found.unknown) {
         say!("no file refers to unknown blobs: `globalfs fsck --online --repair --yes` deletes those written here");
     }
-    match any(|found| found.unwanted - found.trimmed) {
-        true if trims => say!("some copies were kept, because no region in their policy has them yet"),
-        true => say!("unwanted copies are not required by any policy: `globalfs data trim` deletes them"),
-        false => {}
+    show_unwanted(all, unwanted);
+}
+
+fn show_unwanted(all: &[Scrubbed<'_>], unwanted: Unwanted) {
+    let mut has_any = false;
+    for Scrubbed { region, findings, .. } in all {
+        if findings.unwanted == 0 {
+            continue;
+        }
+        has_any = true;
+
+        let name = &region.name;
+        let left = findings.unwanted - findings.trimmed;
+        let left_bytes = HumanBytes(findings.unwanted_bytes - findings.trimmed_bytes);
+        if unwanted != Unwanted::Deleted {
+            say!("{name}: no policy requires {left} copies of {left_bytes}; `globalfs data trim {name}` deletes them");
+            continue;
+        }
+        say!(
+            "{name}: deleted {} copies of {}",
+            findings.trimmed,
+            HumanBytes(findings.trimmed_bytes)
+        );
+        if left > 0 {
+            say!("{name}: kept {left} copies of {left_bytes}, because they were not found where they are meant to be");
+        }
+    }
+    if !has_any && unwanted != Unwanted::Reported && all.iter().all(|scrubbed| scrubbed.problem.is_none()) {
+        say!("there is nothing to trim");
     }
 }

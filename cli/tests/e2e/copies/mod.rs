@@ -7,6 +7,7 @@ mod caches;
 mod clouds;
 mod discarded;
 mod links;
+mod log_first;
 mod loss;
 mod mirrors;
 mod moves;

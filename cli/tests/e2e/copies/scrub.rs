@@ -129,6 +129,53 @@ fn seeds_are_kept_as_they_are_and_a_trim_spares_the_last_copy() {
 }
 
 #[test]
+fn trim_of_a_path_counts_first_and_spares_other_files_and_the_copies_of_damaged_originals() {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::create_dir(cluster.path("us", "us/models")).unwrap();
+    let [sound, damaged, beside] =
+        ["us/models/sound", "us/models/damaged", "us/beside"].map(|path| write_blob(&cluster, path).1);
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "ap"]);
+    await_copies(&cluster);
+    cluster.globalfs_ok(&["data", "set", "/", "--none"]);
+    put(&cluster, "us", &damaged, &vec![0; BLOB], Duration::ZERO);
+    // The copy that goes is not read.
+    put(&cluster, "ap", &sound, &vec![0; BLOB], Duration::ZERO);
+
+    let found = |command: &str| {
+        let (code, report) = json(&cluster, command);
+        assert_eq!(code, Some(0), "{report}");
+        ["unwanted_bytes", "trimmed_bytes"]
+            .map(|figure| report["buckets"][0]["found"][figure].as_u64().unwrap() as usize)
+    };
+    eventually("the policy's end", || {
+        (found("data trim ap --dry-run") == [3 * BLOB, 0]).then_some(())
+    });
+    assert_eq!(found("data trim ap --path /us/models --dry-run"), [2 * BLOB, 0]);
+    assert_eq!(blobs(&cluster, "ap").len(), 3);
+
+    assert_eq!(found("data trim ap --path /us/models"), [2 * BLOB, BLOB]);
+    assert_eq!(blobs(&cluster, "ap"), [damaged.clone(), beside].into());
+    assert_eq!(found("data trim ap"), [2 * BLOB, BLOB]);
+    assert_eq!(blobs(&cluster, "ap"), [damaged].into());
+}
+
+#[test]
+fn trim_downloads_nothing_from_a_region_whose_node_is_down() {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::write(cluster.path("ap", "eu/file"), vec![1; BLOB]).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    await_copies(&cluster);
+    cluster.globalfs_ok(&["data", "set", "/", "--none"]);
+    cluster.globalfs_ok(&["group", "move", "ap", "--to", "eu", "--yes"]);
+    cluster.kill_for_good(&["ap-1"]);
+
+    let output = cluster.globalfs(&["data", "trim", "eu"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("no node of its region answers"), "{said}");
+    assert_eq!(blobs(&cluster, "eu").len(), 1);
+}
+
+#[test]
 fn a_bucket_does_not_vouch_for_itself_under_another_spelling() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket-of", "us", "--no-follow"]);

@@ -98,6 +98,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         recorded_buckets: BTreeMap::new(),
         placements,
         backup_key: None,
+        logs_first_anywhere: false,
         volume: volume(source, raw.volume)?,
         tls: base.join(raw.tls.folder.unwrap_or_else(|| "tls".into())),
         limits: limits(source, raw.limits)?,

@@ -98,6 +98,8 @@ pub struct Cluster {
     pub topology_version: u64,
     /// The id of the master key that encrypts the backup; `None` if the backup is off.
     pub backup_key: Option<String>,
+    /// See [`Topology::logs_first_anywhere`](topology::Topology::logs_first_anywhere).
+    pub logs_first_anywhere: bool,
     /// The cluster did not return its topology, so all of the above may be out of date.
     pub is_topology_unknown: bool,
     /// The topology's bucket of each region number, even where the file overrides it.

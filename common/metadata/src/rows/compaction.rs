@@ -165,7 +165,7 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
 
 /// The regions that must have each of a file's blobs: those of the group's policy and of the file's own. A suspended
 /// region is replaced by its substitute, if it has one, and gets its copies when it returns.
-pub(crate) fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
+pub fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(ino, POLICY_XATTR))?;
     let own = own
         .map(|value| InodePolicy::decode(&value))

@@ -11,10 +11,12 @@
 //! place, and *inline* bytes are stored in the metadata. A blob's *origin* is the region whose bucket gets it first. A
 //! *policy* names the regions that must keep a copy of the blobs of a group or a file.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::wire::types::{BlobId, BlobRef, NodeRef, TimeNs};
+use crate::wire::op::{Change, FsOp};
+use crate::wire::types::{BlobId, BlobRef, InodeId, NodeRef, TimeNs};
 use crate::wire::values::Source;
 
 /// Most inline bytes of a file with tails. A volume's inline limit may be as high, so inode moves and the mounts of
@@ -130,4 +132,50 @@ pub struct StoredPiece {
     pub source: Source,
     /// The pieces of all of the group's files that refer to the same blob, without past ones; zero without a blob.
     pub references: u64,
+}
+
+/// An update that commits a file to the [log first](Change::LogFirst).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoggedWrite {
+    /// The inode whose policy applies: the file, or the directory in which the update creates it.
+    pub policy_holder: InodeId,
+    /// The writer's region.
+    pub origin: u16,
+}
+
+impl FsOp {
+    /// `None` unless this update commits a file to the log first.
+    #[must_use]
+    pub fn logged_write(&self) -> Option<LoggedWrite> {
+        let (FsOp::Write { node: holder, .. }
+        | FsOp::WriteAndSet { node: holder, .. }
+        | FsOp::CreateWritten { parent: holder, .. }) = self
+        else {
+            return None;
+        };
+        let [Change::LogFirst { origin, .. }] = self.changes() else {
+            return None;
+        };
+        Some(LoggedWrite {
+            policy_holder: holder.ino,
+            origin: *origin,
+        })
+    }
+
+    /// Turns a [`LoggedWrite`] into an update with the same footprint and none of the file's bytes. At every level its
+    /// outcome is that of a file that the group does not admit to the log, because it has a second change.
+    #[must_use]
+    pub fn without_logged_bytes(mut self) -> FsOp {
+        if let FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } | FsOp::CreateWritten { changes, .. } =
+            &mut self
+            && let [Change::LogFirst { bytes, .. }] = &mut changes[..]
+        {
+            *bytes = Bytes::from_static(&[0]);
+            changes.push(Change::Tail {
+                offset: 1,
+                bytes: Bytes::from_static(&[0]),
+            });
+        }
+        self
+    }
 }

@@ -1,5 +1,5 @@
 //! Operator requests to a node, and their results. Most query or change the members of groups. The others repair a
-//! replica, raise a group's level, list or purge the remains of deleted data, or probe the buckets.
+//! replica, raise a group's level, list or purge the remains of deleted data, or look into the buckets.
 //!
 //! A *level* is a group's feature version. An *incarnation* distinguishes a replica from earlier ones on the same node.
 
@@ -9,7 +9,7 @@ use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
 use serde::{Deserialize, Serialize};
 
-use crate::wire::types::{BlobId, InodeId};
+use crate::wire::types::{BlobId, BlobRef, InodeId};
 
 /// The name in the certificate of those who may operate a cluster.
 pub const OPERATOR: &str = "admin";
@@ -173,6 +173,19 @@ pub enum Operation {
         /// The number of the force.
         number: u64,
     },
+    /// Has the node read blobs in a bucket, and say which are sound. Only for nodes that support level 9.
+    CheckBlobs(BlobCheck),
+}
+
+/// The blobs of [`Operation::CheckBlobs`], and where to look.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobCheck {
+    /// The number of the bucket's region.
+    pub region: u16,
+    /// The [generation](BlobId::bucket_generation) of that bucket. A node that knows another one refuses.
+    pub generation: u8,
+    /// The blobs, with their lengths and checksums.
+    pub blobs: Vec<BlobRef>,
 }
 
 /// The result of [`Operation::CatchUp`].
@@ -244,7 +257,7 @@ impl Operation {
             | Operation::Dropped { group, .. }
             | Operation::HearForce { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
-            Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,
+            Operation::Purge { .. } | Operation::ProbeBuckets { .. } | Operation::CheckBlobs(_) => GroupId::GLOBAL,
         }
     }
 }
@@ -279,6 +292,8 @@ pub enum Operated {
     Dropped(Box<Dropped>),
     /// The replica hears of the force before any later request.
     Heard,
+    /// The blobs of [`Operation::CheckBlobs`] that the bucket has with the right bytes.
+    SoundBlobs(Vec<BlobId>),
 }
 
 /// Why nothing was done.

@@ -153,6 +153,19 @@ fn tails_are_bounded_and_leave_room_for_other_writes() {
 }
 
 #[test]
+fn write_without_its_logged_bytes_is_refused_like_one_that_is_not_admitted() {
+    let (mut cluster, file) = with_file();
+    let whole = write_op(file, vec![log_first(3, 5000)]);
+    assert_eq!(whole.logged_write().map(|write| write.origin), Some(3));
+
+    let emptied = whole.clone().without_logged_bytes();
+    assert!(metadata::wire::codec::encode_op(&emptied).len() < 100);
+    assert_eq!(emptied.destinations(), whole.destinations());
+    assert!(is_too_much(&cluster.write(S, file, emptied.changes().to_vec())));
+    cluster.write(S, file, whole.changes().to_vec()).unwrap();
+}
+
+#[test]
 fn only_an_empty_file_without_sync_takes_a_tail_beyond_the_inline_limit() {
     let largest = TAIL_BYTES_MAX as usize;
     let (mut cluster, file) = with_file();

@@ -1469,6 +1469,16 @@ fn news_formats() -> Vec<u8> {
     postcard::to_vec(&(unregistered, force, Operated::Heard)).unwrap()
 }
 
+fn blob_check_formats() -> Vec<u8> {
+    let id = BlobId::new(1, 2, 3);
+    let check = Operation::CheckBlobs(metadata::wire::operate::BlobCheck {
+        region: 1,
+        generation: 4,
+        blobs: vec![BlobRef::new(id, 300, 5)],
+    });
+    postcard::to_vec(&(check, Operated::SoundBlobs(vec![id]))).unwrap()
+}
+
 /// The updates, reads and answers of imports, and the hashes that are stored or compared.
 fn import_formats() -> Vec<Bytes> {
     let tag = Tag::new("etag", Some("id")).unwrap();
@@ -1857,6 +1867,7 @@ fn golden() -> String {
     }
     writeln!(text, "histories {}", hex(&history_formats())).unwrap();
     writeln!(text, "news {}", hex(&news_formats())).unwrap();
+    writeln!(text, "blob check {}", hex(&blob_check_formats())).unwrap();
     text
 }
 

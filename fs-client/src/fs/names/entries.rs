@@ -363,12 +363,14 @@ impl<'a> Names<'a> {
             // Each inode that changes its directory needs that directory's data policies: `admit` adds them before the
             // update, and `confirm_arrival` afterwards those that `admit` has missed.
             self.fs.writes().check_rename(source, from_parent, to_parent).await?;
+            self.fs.writes().fold_before_rename(source, to_parent).await?;
             self.fs
                 .trees()
                 .admit(source, Some(from_parent), to_parent, target.filter(|_| mode.replaces()))
                 .await?;
             if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
                 self.fs.writes().check_rename(target, to_parent, from_parent).await?;
+                self.fs.writes().fold_before_rename(target, from_parent).await?;
                 self.fs
                     .trees()
                     .admit(target, Some(to_parent), from_parent, None)

@@ -18,15 +18,16 @@ use client_core::log_first::Budget;
 use futures::future::join_all;
 use metadata::wire::compaction::TAIL_BYTES_MAX;
 use metadata::wire::op::Change;
-use metadata::wire::types::NodeRef;
+use metadata::wire::types::{InodeId, NodeRef};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::Writes;
 use super::buffer::Data;
-use super::folding::Origin;
+use super::folding::{Folded, Origin};
 use super::state::Delivery;
 use crate::fs::file::OpenFile;
+use crate::fs::{FsResult, log_errno};
 
 /// The uploader waits this long before each round, so that many files share one update.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -45,6 +46,8 @@ pub(super) struct LogFirst {
 struct Queue {
     /// The files that wait for their upload, each with the bytes that it takes from the budget.
     files: Vec<(NodeRef, u64)>,
+    /// The files of the uploader's present round.
+    uploading: BTreeSet<InodeId>,
     /// Whether an uploader task is running. That task ends only when `files` is empty.
     has_uploader: bool,
 }
@@ -62,10 +65,16 @@ impl LogFirst {
         self.budget.lock().suspend(self.started.elapsed());
     }
 
+    fn awaits_upload(&self, ino: InodeId) -> bool {
+        let queue = self.queue.lock();
+        queue.uploading.contains(&ino) || queue.files.iter().any(|(node, _)| node.ino == ino)
+    }
+
     /// Takes the queued files. If there are none, the uploader counts as ended, and must return.
     fn take_files(&self) -> Vec<(NodeRef, u64)> {
         let mut queue = self.queue.lock();
         queue.has_uploader = !queue.files.is_empty();
+        queue.uploading = queue.files.iter().map(|(node, _)| node.ino).collect();
         std::mem::take(&mut queue.files)
     }
 }
@@ -127,12 +136,35 @@ impl Writes<'_> {
         }
     }
 
+    /// Uploads a file now if it is still only in the log, and a rename into `to` would move it to another group. That
+    /// group's log may reach regions in which the file may not be.
+    pub(in crate::fs) async fn fold_before_rename(self, node: NodeRef, to: NodeRef) -> FsResult<()> {
+        let log_first = self.state.log_first.as_ref();
+        if node.home == to.home || !log_first.is_some_and(|log_first| log_first.awaits_upload(node.ino)) {
+            return Ok(());
+        }
+        let region = self.local_region().map_err(|error| log_errno(&error))?;
+        match self.fold_own(vec![node], region).await.error {
+            Some(error) => Err(log_errno(&error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Folds files that this mount has written in `region`.
+    async fn fold_own(self, files: Vec<NodeRef>, region: u16) -> Folded {
+        let origin = Origin {
+            region,
+            substitute: None,
+        };
+        let is_in_use = |region| !self.state.suspensions.read().affect(&[region]);
+        self.fold_files(files, origin, &is_in_use).await
+    }
+
     /// The uploader task: moves the queued files into blobs, round by round, until the queue is empty.
     async fn upload_queued(self) {
         let (Some(log_first), Ok(origin)) = (&self.state.log_first, self.local_region()) else {
             return;
         };
-        let is_in_use = |region| !self.state.suspensions.read().affect(&[region]);
         // `finish_folds` waits for this guard.
         let _folding = self.state.folds.read().await;
         loop {
@@ -145,14 +177,7 @@ impl Writes<'_> {
             let nodes = Vec::from_iter(files.iter().map(|(node, _)| *node));
             let groups = BTreeSet::from_iter(nodes.iter().map(|node| node.home));
             let followers = join_all(groups.into_iter().map(|group| self.fs.volume.await_followers(group)));
-            let folding = self.fold_files(
-                nodes,
-                Origin {
-                    region: origin,
-                    substitute: None,
-                },
-                &is_in_use,
-            );
+            let folding = self.fold_own(nodes, origin);
             let (folded, followed) = tokio::join!(folding, timeout(FOLLOWER_PATIENCE, followers));
 
             // The bytes return to the budget only now, because it also covers what the followers still lack.

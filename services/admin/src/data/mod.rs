@@ -1,8 +1,10 @@
 //! Data policies: the regions in which file contents are kept.
 
+pub mod log_first;
 pub mod scrub;
 pub mod set;
 pub mod status;
+pub mod trim_tree;
 
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use cluster::config::Region;
+use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{self, ClientOptions};
 use maintenance::collect;
 use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
+use maintenance::trim::Trimmer;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 
@@ -37,6 +38,8 @@ pub struct Plan<'a> {
     pub reads_content: bool,
     /// Delete the copies that no policy asks for.
     pub trims: bool,
+    /// With `trims`: only count those copies.
+    pub is_dry_run: bool,
     /// The shard at which the scrub of the first bucket begins.
     pub first_shard: u16,
 }
@@ -58,19 +61,16 @@ pub async fn run<'a>(
             reads_content, trims, ..
         },
     ) = (operator, plan);
-    let mut regions = plan
-        .regions
-        .iter()
-        .map(|name| cluster.region(name))
-        .collect::<Result<Vec<_>>>()?;
-    if regions.is_empty() {
-        regions.extend(cluster.regions.iter().filter(|region| region.is_in_use()));
-    }
-    if let Some(why) = collect::pause(cluster).filter(|_| trims) {
-        return Err(Failure::new(ErrorKind::Conflict, why));
+    let regions = named_or_all(cluster, plan.regions)?;
+    if trims && !plan.is_dry_run {
+        check_may_delete(cluster)?;
     }
     let (store, mut all) = (&connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     for region in regions {
+        let mut trimmer = None;
+        if trims {
+            trimmer = Some(Trimmer::new(cluster, client, store, region, plan.is_dry_run, progress).await);
+        }
         let counter = progress.count("done");
         let scrub = Scrub {
             cluster,
@@ -79,7 +79,7 @@ pub async fn run<'a>(
             store,
             region,
             reads_content,
-            trims,
+            trimmer: trimmer.as_ref(),
             counter,
         };
         let mut findings = Findings {
@@ -98,7 +98,12 @@ pub async fn run<'a>(
                 *shard = findings.next_shard.min(SHARDS - 1).to_string();
             }
         };
-        let mut done = command.run(scrub.run(&mut findings, note)).await;
+        // An interrupted dry run leaves nothing to finish.
+        let mut done = if plan.is_dry_run {
+            scrub.run(&mut findings, |_| {}).await
+        } else {
+            command.run(scrub.run(&mut findings, note)).await
+        };
         drop(scrub);
         if done.is_ok() && !trims {
             let checked = source::check(operator, client_options, Some(region.number)).await;
@@ -117,6 +122,21 @@ pub async fn run<'a>(
     }
     name_files(operator, client_options, &mut all).await;
     Ok(all)
+}
+
+/// The regions of these names, or all that are in use if there is no name.
+pub(super) fn named_or_all<'a>(cluster: &'a Cluster, names: &[String]) -> Result<Vec<&'a Region>> {
+    if names.is_empty() {
+        return Ok(cluster.regions.iter().filter(|region| region.is_in_use()).collect());
+    }
+    names.iter().map(|name| cluster.region(name)).collect()
+}
+
+pub(super) fn check_may_delete(cluster: &Cluster) -> Result {
+    match collect::pause(cluster) {
+        Some(reason) => Err(Failure::new(ErrorKind::Conflict, reason)),
+        None => Ok(()),
+    }
 }
 
 /// Counts a slice whose object has changed as a lost original. Fails if some could not be checked.

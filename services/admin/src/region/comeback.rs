@@ -372,6 +372,10 @@ fn topology_changes(old: &Topology, present: &Topology) -> Vec<String> {
         ("the rules of `place auto`", old.rules != present.rules),
         ("the sources", old.sources != present.sources),
         ("the backup's keys", old.backup_key != present.backup_key),
+        (
+            "the settings of `data log-first`",
+            old.logs_first_anywhere != present.logs_first_anywhere,
+        ),
         ("the machines, tokens or chosen members", old.roster != present.roster),
     ];
     for (section, differs) in sections {

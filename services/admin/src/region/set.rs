@@ -476,7 +476,7 @@ async fn request_copies(operator: &Operator<'_>, client_options: &ClientOptions,
             store,
             region,
             reads_content: false,
-            trims: false,
+            trimmer: None,
             counter,
         };
         let mut findings = Findings::default();

@@ -7,6 +7,7 @@
 //! A *restored* cluster was made from a backup; a *seed* supplies the first rows of its groups. The *collector* deletes
 //! the blobs that the groups list as garbage.
 
+mod log_reach;
 mod rebuild;
 mod restored;
 mod services;

@@ -1,17 +1,22 @@
 //! What a node does for clients with its process's key file and client.
 //!
 //! The node's server has no key file and no client of its own, so it asks through `NodeServices` for the encryption key
-//! of a subvolume, for more of a subvolume's quota, and for a group's backup. A *subvolume* is a directory tree with its
-//! own quota, and its *label* is its number.
+//! of a subvolume, for more of a subvolume's quota, and for all that needs a bucket or the topology. A *subvolume* is a
+//! directory tree with its own quota, and its *label* is its number.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cluster::config::{Cluster, subvolume_key};
 use datastore::KeyId;
 use fs_client::{Client, GroupId};
 use futures::future::BoxFuture;
+use maintenance::registry::Feed;
 use metadata::wire::access::{KeyVersion, Secret};
+use metadata::wire::operate::BlobCheck;
 use metadata::wire::subvolume::{Amount, Label, Room};
+use metadata::wire::types::BlobId;
+use multicast::membership::Membership;
 use partition_replica::NodeServices;
 use partition_replica::backup::{BackupSearch, LogEnd};
 use tokio::runtime::Handle;
@@ -23,6 +28,7 @@ pub struct Services {
     pub founding_key: Option<KeyId>,
     pub client: Client,
     pub present: watch::Receiver<Cluster>,
+    pub registry: Feed,
     /// The directory in which a backup is replayed.
     pub scratch: PathBuf,
     pub runtime: Handle,
@@ -57,5 +63,28 @@ impl NodeServices for Services {
         self.runtime
             .block_on(Box::pin(search))
             .map_err(|failure| failure.message())
+    }
+
+    fn check_blobs(&self, check: BlobCheck) -> BoxFuture<'static, Result<Vec<BlobId>, String>> {
+        let cluster = self.present.borrow().clone();
+        // The caller's thread serves all clients, and must not wait for a bucket's client to be built.
+        let checking = self
+            .runtime
+            .spawn(async move { maintenance::trim::verify::answer(&cluster, &check).await });
+        Box::pin(async move {
+            let answer = checking.await.map_err(|error| error.to_string())?;
+            answer.map_err(|failure| failure.message())
+        })
+    }
+
+    fn may_log(&self, group: GroupId, members: &Membership, allowed_regions: &BTreeSet<u16>) -> bool {
+        let registry = self.registry.borrow().clone();
+        super::log_reach::stays_within(
+            &self.present.borrow(),
+            registry.as_deref(),
+            group,
+            members,
+            allowed_regions,
+        )
     }
 }

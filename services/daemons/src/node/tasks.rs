@@ -83,8 +83,8 @@ pub fn start(
             Client::connect(config, endpoint, None).map_err(connect::client_failure)?,
         )
     };
-    control_access(setup, node, client.clone())?;
     let (feed, registry) = watch::channel(None);
+    control_access(setup, node, client.clone(), registry.clone())?;
     setup.runtime.spawn(registry::follow(client.clone(), feed));
     let reports = watch::Sender::default();
     let tasks = [
@@ -131,7 +131,7 @@ fn tell_lost_regions(setup: &Setup<'_>) -> Task {
 }
 
 /// Gives the node its tenants and keys.
-fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
+fn control_access(setup: &Setup<'_>, node: &Node, client: Client, registry: Feed) -> Result {
     let (control, key_file, founding_key) = (
         node.access_control(),
         setup.cluster.key_file(),
@@ -143,6 +143,7 @@ fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
         founding_key,
         client: client.clone(),
         present: setup.present.subscribe(),
+        registry,
         scratch: setup.data.to_owned(),
         runtime: setup.runtime.handle().clone(),
     }));

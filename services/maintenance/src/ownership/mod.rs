@@ -51,6 +51,14 @@ pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStat
         .collect()
 }
 
+/// A store that knows only this region's bucket.
+pub(crate) fn store_of_region(cluster: &Cluster, region: &Region) -> Result<BlobStore> {
+    store_of(&[Claim::of(cluster, region)?]).ok_or_else(|| {
+        let problem = format!("cannot use the bucket of {}: see `globalfs status`", region.name);
+        Failure::new(ErrorKind::Config, problem)
+    })
+}
+
 /// The founding of the nodes that `client` reaches.
 async fn founding(client: &Client, cluster: &Cluster) -> Result<Founding> {
     founding_of(cluster, statuses(client, cluster).await.iter()).map_err(|doubt| {

@@ -136,7 +136,8 @@ pub fn all_steps(seed: u64) -> Vec<usize> {
 
 /// Plays all steps of a seed, or only the `chosen` ones. The argument of `chance` is in thousandths.
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
-    let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
+    let log_first_random = &mut Rnd::new(seed, LOG_FIRST_STREAM);
+    let log_first = log_first_random.chance(350);
     let is_chosen = |number| chosen.is_none_or(|chosen| chosen.contains(&number));
     let shares_cache = Rnd::new(seed, SHARING_STREAM).chance(350) && is_chosen(SHARING_STEP);
     let mut world = World::found(
@@ -146,6 +147,10 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
             shares_cache,
         },
     )?;
+    // Otherwise the groups withhold most files from their logs, and the mounts must upload those.
+    if log_first && log_first_random.chance(800) {
+        world.operator().must("data log-first anywhere")?;
+    }
     let imports_random = &mut Rnd::new(seed, IMPORTS_STREAM);
     let has_imports = imports_random.chance(350) && is_chosen(IMPORTS_STEP);
     let mut imports = if has_imports {

@@ -334,6 +334,7 @@ impl Cluster {
             topology_version: topology.version,
             recorded_buckets,
             backup_key: topology.backup_key.clone(),
+            logs_first_anywhere: topology.logs_first_anywhere,
             roster: topology.roster.clone().map(Into::into),
             volume: Volume {
                 restored: topology.restored,

@@ -69,6 +69,9 @@ pub struct Topology {
     /// still name it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, SourceEntry>,
+    /// Small new files may be committed to the log even if it reaches regions that their policies do not name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub logs_first_anywhere: bool,
 }
 
 /// A [`Rule`](super::Rule). Tenants can read the topology, so it has no path.

@@ -6,13 +6,16 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use client_core::content::Source;
 use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{BlobStore, Bucket, Direct, Region, StoreLimits};
+use metadata::wire::op::{NewNode, RenameMode};
+use multicast::ids::GroupId;
 
 use super::*;
 use crate::fs::Fs;
-use crate::fs::tests::{ROOT, make_file, write};
+use crate::fs::tests::{ROOT, make, make_file, write};
 use crate::testing::MemCluster;
 
 /// The number of files in a series.
@@ -160,4 +163,26 @@ async fn mount_without_the_setting_commits_no_large_tail() {
     let world = World::new();
     let files = unpack(&world.mount(false)).await;
     assert_eq!(world.tails(&files).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_is_uploaded_before_a_rename_takes_it_into_another_log() {
+    let world = World {
+        cluster: MemCluster::new(2),
+        ..World::new()
+    };
+    let writer = world.mount(true);
+    let placed = NewNode::Directory {
+        placement: Some(GroupId(1)),
+    };
+    let other = make(&writer, ROOT, "other", placed).await.node();
+    let files = unpack(&writer).await;
+
+    let name = Bytes::from((FILES - 1).to_string());
+    let names = writer.names();
+    names
+        .rename((ROOT, &name), (other, &name), RenameMode::Replace)
+        .await
+        .unwrap();
+    assert_eq!(world.tails(&files).await, FILES - 9);
 }
