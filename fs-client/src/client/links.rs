@@ -46,6 +46,10 @@ impl WeakenedLinks {
         std::mem::take(&mut *self.0.lock()).into_values().collect()
     }
 
+    fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     fn contains(&self, ino: InodeId) -> bool {
         self.0.lock().contains_key(&ino)
     }
@@ -66,12 +70,27 @@ impl TreeChange<'_> {
             .try_collect::<()>()
             .await?;
 
-        for intent in self.registry.intents() {
-            // The walk has seen the names in the trees that this change reaches.
-            let is_changed = intent.top.ino == self.top.attr.ino || reached.contains(&intent.top.ino);
-            if !is_changed && links.is_any_short_of(&intent.policy) {
+        // The walk has seen the names in the trees that this change reaches.
+        let mut skipped = reached.clone();
+        skipped.insert(self.top.attr.ino);
+        // Other commands may make promises meanwhile, so the search goes on until the registry has no further one.
+        let mut searched = BTreeMap::new();
+        while !links.is_empty() {
+            let registry = self.client.registry().await?;
+            let mut unsearched = Vec::from_iter(registry.intents());
+            unsearched.retain(|intent| {
+                let top = intent.top.ino;
+                let is_known = skipped.contains(&top) || searched.get(&top) == Some(&intent.policy);
+                !is_known && links.is_any_short_of(&intent.policy)
+            });
+            if unsearched.is_empty() {
+                break;
+            }
+
+            for intent in unsearched {
                 self.search_for_names(intent, links).await?;
                 self.reopen(intent).await?;
+                searched.insert(intent.top.ino, intent.policy.clone());
             }
         }
 
