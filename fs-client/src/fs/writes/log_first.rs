@@ -26,6 +26,7 @@ use super::Writes;
 use super::buffer::Data;
 use super::folding::{Folded, Origin};
 use super::state::Delivery;
+use crate::errno::Errno;
 use crate::fs::file::OpenFile;
 use crate::fs::{FsResult, log_errno};
 
@@ -33,6 +34,8 @@ use crate::fs::{FsResult, log_errno};
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A follower that takes longer to get the files' entries is lagging. Far above any round trip.
 const FOLLOWER_PATIENCE: Duration = Duration::from_secs(1);
+/// The most files whose failed upload is remembered: many times as many as the budget admits before it is suspended.
+const FAILED_FILES_MAX: usize = 1 << 16;
 
 /// The files of one mount that are in the log, and not in their blobs yet.
 pub(super) struct LogFirst {
@@ -48,6 +51,8 @@ struct Queue {
     files: Vec<(NodeRef, u64)>,
     /// The files of the uploader's present round.
     uploading: BTreeSet<InodeId>,
+    /// The files whose upload has failed. A compactor may have moved them since.
+    failed: BTreeSet<InodeId>,
     /// Whether an uploader task is running. That task ends only when `files` is empty.
     has_uploader: bool,
 }
@@ -67,7 +72,16 @@ impl LogFirst {
 
     fn awaits_upload(&self, ino: InodeId) -> bool {
         let queue = self.queue.lock();
-        queue.uploading.contains(&ino) || queue.files.iter().any(|(node, _)| node.ino == ino)
+        let is_queued = queue.files.iter().any(|(node, _)| node.ino == ino);
+        is_queued || queue.uploading.contains(&ino) || queue.failed.contains(&ino)
+    }
+
+    fn note_failed(&self, files: &[InodeId]) {
+        let failed = &mut self.queue.lock().failed;
+        failed.extend(files);
+        while failed.len() > FAILED_FILES_MAX {
+            failed.pop_first();
+        }
     }
 
     /// Takes the queued files. If there are none, the uploader counts as ended, and must return.
@@ -137,17 +151,34 @@ impl Writes<'_> {
     }
 
     /// Uploads a file now if it is still only in the log, and a rename into `to` would move it to another group. That
-    /// group's log may reach regions in which the file may not be.
+    /// group's log may reach regions in which the file may not be. Fails with `EXDEV` if the upload fails, so that the
+    /// program copies the file.
     pub(in crate::fs) async fn fold_before_rename(self, node: NodeRef, to: NodeRef) -> FsResult<()> {
         let log_first = self.state.log_first.as_ref();
         if node.home == to.home || !log_first.is_some_and(|log_first| log_first.awaits_upload(node.ino)) {
             return Ok(());
         }
         let region = self.local_region().map_err(|error| log_errno(&error))?;
-        match self.fold_own(vec![node], region).await.error {
-            Some(error) => Err(log_errno(&error)),
-            None => Ok(()),
+        if self.may_be_everywhere(node, region).await {
+            return Ok(());
         }
+
+        let Some(error) = self.fold_own(vec![node], region).await.error else {
+            return Ok(());
+        };
+        tracing::warn!(ino = node.ino.0, %error, "cannot upload a small file, which must precede its rename into another group");
+        Err(Errno::EXDEV)
+    }
+
+    /// Whether each region in use is the writer's, or one of the file's policy. False in doubt.
+    async fn may_be_everywhere(self, mut node: NodeRef, origin: u16) -> bool {
+        let Some(blobs) = &self.fs.blobs else { return false };
+        let Ok(layout) = self.layout(&mut node, 0).await else {
+            return false;
+        };
+        let suspensions = self.state.suspensions.read();
+        let mut regions = blobs.store.status().into_iter().map(|bucket| bucket.region.0);
+        regions.all(|region| region == origin || layout.regions.contains(&region) || suspensions.affect(&[region]))
     }
 
     /// Folds files that this mount has written in `region`.
@@ -183,6 +214,7 @@ impl Writes<'_> {
             // The bytes return to the budget only now, because it also covers what the followers still lack.
             let bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
             log_first.budget.lock().release(bytes);
+            log_first.note_failed(&folded.failed);
             match &folded.error {
                 None => {
                     // Without an error, the bytes that were not folded are those of changed or removed files.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use client_core::content::Source;
 use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{BlobStore, Bucket, Direct, Region, StoreLimits};
+use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{NewNode, RenameMode};
 use multicast::ids::GroupId;
 
@@ -40,7 +41,7 @@ impl World {
     }
 
     fn mount(&self, log_first: bool) -> Arc<Fs> {
-        let buckets = [(Region(0), self.bucket.clone())];
+        let buckets = [(Region(0), self.bucket.clone()), (Region(1), memory_bucket("far").0)];
         let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), StoreLimits::default()).unwrap();
         let mut config = self.cluster.config();
         config.settings.log_first = log_first;
@@ -185,4 +186,36 @@ async fn file_is_uploaded_before_a_rename_takes_it_into_another_log() {
         .await
         .unwrap();
     assert_eq!(world.tails(&files).await, FILES - 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_whose_upload_has_failed_enters_another_log_only_if_all_regions_may_have_it() {
+    let world = World {
+        cluster: MemCluster::new(2),
+        ..World::new()
+    };
+    let writer = world.mount(true);
+    let placed = NewNode::Directory {
+        placement: Some(GroupId(1)),
+    };
+    let other = make(&writer, ROOT, "other", placed).await.node();
+    let files = unpack(&writer).await;
+    world.faults.always(Operation::Put, Some(Fault::Deny));
+    writer.writes().finish_folds().await;
+
+    let name = Bytes::from((FILES - 1).to_string());
+    let rename = async || {
+        writer
+            .names()
+            .rename((ROOT, &name), (other, &name), RenameMode::Replace)
+            .await
+    };
+    assert_eq!(rename().await, Err(Errno::EXDEV));
+
+    let far = InodePolicy {
+        regions: vec![1],
+        sync: 0,
+    };
+    writer.writes().set_inode_policy(files[FILES - 1], &far).await.unwrap();
+    assert_eq!(rename().await, Ok(()));
 }
