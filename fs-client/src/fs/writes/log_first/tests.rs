@@ -64,6 +64,20 @@ impl World {
     }
 }
 
+/// A world of two groups, a mount that logs first, and a directory in the second group.
+async fn with_second_group() -> (World, Arc<Fs>, NodeRef) {
+    let world = World {
+        cluster: MemCluster::new(2),
+        ..World::new()
+    };
+    let writer = world.mount(true);
+    let placed = NewNode::Directory {
+        placement: Some(GroupId(1)),
+    };
+    let other = make(&writer, ROOT, "other", placed).await.node();
+    (world, writer, other)
+}
+
 /// Creates and flushes a series of small files, one after the other, as `tar` does.
 async fn unpack(fs: &Arc<Fs>) -> Vec<NodeRef> {
     let mut files = Vec::new();
@@ -168,15 +182,7 @@ async fn mount_without_the_setting_commits_no_large_tail() {
 
 #[tokio::test(start_paused = true)]
 async fn file_is_uploaded_before_a_rename_takes_it_into_another_log() {
-    let world = World {
-        cluster: MemCluster::new(2),
-        ..World::new()
-    };
-    let writer = world.mount(true);
-    let placed = NewNode::Directory {
-        placement: Some(GroupId(1)),
-    };
-    let other = make(&writer, ROOT, "other", placed).await.node();
+    let (world, writer, other) = with_second_group().await;
     let files = unpack(&writer).await;
 
     let name = Bytes::from((FILES - 1).to_string());
@@ -190,15 +196,7 @@ async fn file_is_uploaded_before_a_rename_takes_it_into_another_log() {
 
 #[tokio::test(start_paused = true)]
 async fn file_whose_upload_has_failed_enters_another_log_only_if_all_regions_may_have_it() {
-    let world = World {
-        cluster: MemCluster::new(2),
-        ..World::new()
-    };
-    let writer = world.mount(true);
-    let placed = NewNode::Directory {
-        placement: Some(GroupId(1)),
-    };
-    let other = make(&writer, ROOT, "other", placed).await.node();
+    let (world, writer, other) = with_second_group().await;
     let files = unpack(&writer).await;
     world.faults.always(Operation::Put, Some(Fault::Deny));
     writer.writes().finish_folds().await;
