@@ -33,7 +33,9 @@ impl Engine {
                     _ = ticks.tick() => {}
                     () = dispatcher.keep_alive.notified() => {}
                 }
-                let Some(engine) = weak.upgrade() else { return };
+                let Some(engine) = Engine::unless_closed(&weak) else {
+                    return;
+                };
                 engine.keep_alive();
             }
         });

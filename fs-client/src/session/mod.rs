@@ -29,7 +29,7 @@ mod writers;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -76,6 +76,9 @@ pub struct Engine {
     reach: Arc<Reach>,
     /// Updates fail with `EROFS`.
     is_read_only: AtomicBool,
+    /// The client was closed. Its background tasks must end then: no request of theirs could succeed, and each keeps the
+    /// client alive while it waits, so that together they would never let it be dropped.
+    is_closed: AtomicBool,
     config: ClientConfig,
     /// The numbers and cached answers of `.snapshots` and of a mounted snapshot.
     past: past::Past,
@@ -176,6 +179,7 @@ impl Engine {
             permits,
             reach,
             is_read_only,
+            is_closed: AtomicBool::new(false),
             config,
             past,
             rounds,
@@ -276,9 +280,16 @@ impl Engine {
         self.links.get(id).is_some_and(|link| link.may_be_up())
     }
 
+    /// The client, for a background task. `None` once it is closed or dropped.
+    fn unless_closed(weak: &Weak<Engine>) -> Option<Arc<Engine>> {
+        weak.upgrade()
+            .filter(|engine| !engine.is_closed.load(Ordering::Relaxed))
+    }
+
     /// Fails the calls that wait for a permit, asks the connected primaries to close the session, and ends the links.
     async fn close_all(&self) {
         tracing::info!(answers = %self.dispatcher.replies, "closing the session");
+        self.is_closed.store(true, Ordering::Relaxed);
         for permits in self.permits.values() {
             permits.updates.close();
             permits.reads.close();

@@ -31,7 +31,7 @@ impl Engine {
         let (weak, reach) = (Arc::downgrade(self), self.reach.clone());
         tokio::spawn(async move {
             let mut probed = BTreeMap::<_, JoinHandle<()>>::new();
-            while weak.strong_count() > 0 {
+            while Engine::unless_closed(&weak).is_some() {
                 let _ = tokio::time::timeout(PROBE_PATIENCE, reach.news.notified()).await;
                 probed.retain(|_, probing| !probing.is_finished());
                 for (group, purpose) in reach.silent() {
@@ -89,7 +89,7 @@ impl Engine {
 
 async fn probe_until_answered(weak: Weak<Engine>, group: GroupId, purpose: Purpose) {
     let mut is_first = true;
-    while let Some(engine) = weak.upgrade() {
+    while let Some(engine) = Engine::unless_closed(&weak) {
         if !engine.reach.silent().contains(&(group, purpose)) || engine.group(group).is_err() {
             return;
         }

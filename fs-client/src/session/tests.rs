@@ -998,6 +998,23 @@ async fn all_steps_of_a_call_share_one_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn closed_client_probes_no_silent_group() {
+    let mut world = World::new();
+    sulking(&mut world);
+    let engine = world.client_with(Duration::from_millis(400), |_| {});
+    engine.read(G, ReadOp::Usage).await.unwrap_err();
+    engine.close_all().await;
+
+    // A probe lets go of the client only for a quarter of a second.
+    until("no task holds the closed client", async || {
+        let was_free = Arc::strong_count(&engine) == 1;
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        was_free && Arc::strong_count(&engine) == 1
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_to_wait_waits_beyond_the_deadline_and_then_goes_on() {
     let mut world = World::new();
     let sulks = sulking(&mut world);
