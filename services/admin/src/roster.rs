@@ -136,7 +136,9 @@ pub(crate) fn home_region<'a>(cluster: &'a Cluster, group: &Group, former: &Grou
         return None;
     }
     let first_voter = former.voters.first()?;
-    let node = cluster.nodes.iter().find(|node| node.id.0 == *first_voter)?;
+    // A dead server is often removed before its group is recovered.
+    let mut nodes = cluster.nodes.iter().chain(&cluster.removed);
+    let node = nodes.find(|node| node.id.0 == *first_voter)?;
     Some(&node.region)
 }
 
@@ -257,5 +259,27 @@ impl Quorums {
              and drain {node}; if that is lost, run `globalfs group recover {group}` first"
         );
         Err(Failure::new(ErrorKind::Conflict, problem))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn removed_voter_still_shows_the_home_of_its_group() {
+        let folder = tempfile::tempdir().unwrap();
+        let plan = crate::init::plan_of_one_machine(&["us".into(), "eu".into()], 1).unwrap();
+        let mut cluster = crate::init::create(folder.path(), &plan, false).unwrap();
+        cluster.roster = Some(Roster::default().into());
+        let voter = cluster.nodes.pop().unwrap();
+        let former = GroupStatus {
+            voters: vec![voter.id.0],
+            ..GroupStatus::default()
+        };
+        cluster.removed.push(voter);
+
+        assert_eq!(home_region(&cluster, cluster.group("eu").unwrap(), &former), Some("eu"));
     }
 }
