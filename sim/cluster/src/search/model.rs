@@ -122,6 +122,8 @@ pub struct Model {
     pub has_pinned_group: bool,
     /// The paths of the links that were sent without a mount's check of the borders of surviving trees.
     pub bare_links: Vec<String>,
+    /// For each path that a link or a rename was to give to a file, the path that it has started from.
+    pub earlier_names: BTreeMap<String, String>,
     /// The latest failover has said that writes in a tree can fail, because a further region was down.
     pub was_warned_of_failing_writes: bool,
 }

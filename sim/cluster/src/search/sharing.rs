@@ -6,8 +6,10 @@
 use std::thread;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sim_engine::rng::Rnd;
 
+use super::model::Model;
 use super::world::World;
 use crate::mount::Mount;
 use crate::report::{self, Checked, Failure, note, require};
@@ -31,6 +33,7 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
         format_args!("{MOUNTS} further mounts read {} files", files.len()),
     );
 
+    let model = world.model.clone();
     world.calls.push(thread::Builder::new().spawn(move || {
         let mounts = Vec::from_iter((0..MOUNTS).filter_map(|_| template.start_again(&template.host).ok()));
         if let Some(first) = mounts.first() {
@@ -38,7 +41,11 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
         }
         thread::scope(|scope| {
             for mount in &mounts {
-                scope.spawn(|| files.iter().for_each(|(path, content)| read(mount, path, content)));
+                scope.spawn(|| {
+                    files
+                        .iter()
+                        .for_each(|(path, content)| read(&model, mount, path, content))
+                });
             }
         });
         for mount in mounts {
@@ -78,11 +85,10 @@ fn first_version(world: &World, random: &mut Rnd) -> Option<(String, Bytes)> {
     Some((path.clone(), file.contents.first()?.clone()))
 }
 
-fn read(mount: &Mount, path: &str, first: &Bytes) {
+fn read(model: &Mutex<Model>, mount: &Mount, path: &str, first: &Bytes) {
     let Ok(found) = mount.read(path) else { return };
-    // The file may have been overwritten since, with a content that names its path. A lost region may leave it empty.
-    let is_own = found == first || found.is_empty() || found.starts_with(format!("{path}/").as_bytes());
-    if is_own {
+    // A lost region may leave the file empty.
+    if found == first || found.is_empty() || is_later_content(&model.lock(), &found, path) {
         report::count("files read through shared caches");
     } else {
         report::fail(Failure::new(
@@ -90,4 +96,13 @@ fn read(mount: &Mount, path: &str, first: &Bytes) {
             path.to_owned(),
         ));
     }
+}
+
+/// Whether these bytes are from an overwrite of the file, which names the path that it has used. That may be a link's.
+fn is_later_content(model: &Model, found: &[u8], path: &str) -> bool {
+    let text = String::from_utf8_lossy(found);
+    let label = text.lines().next().unwrap_or_default();
+    let written_path = label.rsplit_once('/').map(|(written_path, _)| written_path);
+    let mut names = std::iter::successors(written_path, |name| model.earlier_names.get(*name).map(String::as_str));
+    names.any(|name| name == path)
 }

@@ -150,6 +150,7 @@ fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
 
     let path = new_path(random, &tree);
     world.model.lock().bare_links.push(path.clone());
+    world.model.lock().earlier_names.insert(path.clone(), old.clone());
     let mut change = Change::new(world, random, "linked by an older release", path, content);
     change.call.obeys_policy = false;
     change.start(world, move |Change { mount, path, .. }| {
@@ -264,6 +265,7 @@ fn relocate(world: &mut World, random: &mut Rnd) -> Checked {
         // The file is expected again, under its new path, once the call has succeeded.
         world.model.lock().files.remove(&old);
         let new = format!("{}-{}", new_path(random, &tree), &split(&old).1[..10]);
+        world.model.lock().earlier_names.insert(new.clone(), old.clone());
 
         let is_link = random.chance(300);
         Change::new(world, random, if is_link { "linked" } else { "renamed" }, new, content).start(
