@@ -127,3 +127,5 @@ pub const IMPORT_RECORDS_LEVEL: Level = Level(9);
 pub const BUCKET_GENERATION_LEVEL: Level = Level(9);
 /// A client can have a group record an arriving inode whose groups it could not enter into the registry.
 pub const UNREGISTERED_LEVEL: Level = Level(9);
+/// Every group has the volume's data policy, and an inode's policy can leave the volume's regions out.
+pub const VOLUME_POLICY_LEVEL: Level = Level(9);

@@ -575,6 +575,7 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::NextBlob(_)
         | Done::Account(..)
         | Done::Ledger(_)
         | Done::Moved(_)

@@ -108,6 +108,9 @@ fn as_text(report: &Report<'_>) -> String {
     text.push_str(&losses.render());
 
     text.push_str(&format!("\n{}\n", report.describe_content()));
+    if let Some(in_effect) = &report.in_effect {
+        text.push_str(&format!("By policy, contents are kept in {in_effect}.\n"));
+    }
     text.extend(report.promises.iter().map(|promise| format!("Now {promise}.\n")));
     if !report.emulated {
         text.push_str("Distances are not known: there is no emulated network.\n");

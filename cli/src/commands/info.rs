@@ -51,6 +51,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
             voters,
             learners,
             policy,
+            in_effect,
             pieces,
             used_bytes,
             stored_bytes,
@@ -62,7 +63,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
                     "schema": 1, "path": path, "inode": attr.ino.0.to_string(), "kind": kind, "bytes": attr.size,
                     "links": attr.nlink,
                     "group": group, "voters": voters, "learners": learners, "own_policy": policy, "pieces": pieces,
-                    "used_bytes": used_bytes, "stored_bytes": stored_bytes,
+                    "used_bytes": used_bytes, "stored_bytes": stored_bytes, "in_effect": in_effect,
                 })
             );
             return Ok(Exit::Done);
@@ -84,9 +85,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
             "metadata: group {group}; voters: {}; learners: {learners}",
             voters.join(", ")
         );
-        if !policy.is_empty() {
-            say!("own policy: contents are stored in {}", policy.join(", "));
-        }
+        say!("policy: contents are kept in {in_effect}");
         if stored_bytes > 0 {
             say!(
                 "contents: {}; {used_bytes} bytes used of {stored_bytes} stored in blobs",

@@ -220,7 +220,7 @@ def test_doctor_knows_emptied_blobs_and_the_promise_of_a_dead_group(cluster):
     for node in ["us-1", "eu-1"]:
         run("group remove-learner", "ap", node)
     cluster.nodes["ap-1"].kill()
-    assert findings(cluster, "group ap (has copies in us, eu) cannot be confirmed")
+    assert findings(cluster, "/ap (has copies in us, eu) cannot be confirmed")
 
 
 @pytest.mark.long

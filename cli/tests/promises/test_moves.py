@@ -50,17 +50,18 @@ def test_promise_passes_to_what_takes_its_path(cluster):
     assert promised(cluster) == dict.fromkeys([*paths, "/ap/moved"], SYNCED) | surviving
 
 
-def test_policy_of_a_group_reaches_its_guests_or_names_them(cluster):
+def test_policy_of_a_placed_tree_reaches_the_inodes_of_other_groups(cluster):
     mount = fill(cluster, "/us/early", "/us/late", "/us/links")
     run = cluster.operator.run
     mount.local("/us/early").rename(mount.local("/ap/early"))
-    assert "/ap/early" in run("data set", "/ap", "--regions", "us").stderr
+    run("data set", "/ap", "--regions", "us")
 
     mount.catch_up()
     mount.local("/us/late").rename(mount.local("/ap/late"))
     mount.local("/ap/link").hardlink_to(mount.local("/us/links/0"))
     run("data set", "/ap", "--add", "eu")
     run("data set", "/us/links", "--none")
+    assert is_copied(cluster, mount, "/ap/early/0")
     assert is_copied(cluster, mount, "/ap/late/0")
     assert is_copied(cluster, mount, "/ap/link")
 
@@ -70,6 +71,7 @@ def test_policy_of_a_group_reaches_its_guests_or_names_them(cluster):
     for name in ["kept", "loose"]:
         mount.local(f"{TEAM}/{name}").mkdir()
     run("place set", f"{TEAM}/kept", "--group", "ap")
+    run("data set", f"{TEAM}/kept", "--regions", "us,eu")
     tenant = Mount(cluster.site, "tenant", "us")
     tenant.run("join", "--name", "one", stdin=run("tenant token", TENANT).stdout)
     tenant.options = f"tenant={TENANT},subvolume={TEAM}"

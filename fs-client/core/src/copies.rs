@@ -212,6 +212,7 @@ mod tests {
             &InodePolicy {
                 regions: regions.to_vec(),
                 sync,
+                skips_volume: false,
             },
             BUCKETS,
             holders,

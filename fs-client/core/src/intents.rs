@@ -67,6 +67,7 @@ pub fn surviving_policy(old: &InodePolicy, regions: &[u16]) -> InodePolicy {
     let wide = old.union(&InodePolicy {
         regions: regions.to_vec(),
         sync: 1,
+        skips_volume: false,
     });
     // `sync` counts regions other than the writer's, and writes must go on while one further region is lost.
     let sync_max = u8::try_from(wide.regions.len().saturating_sub(2)).unwrap_or(u8::MAX);
@@ -138,6 +139,7 @@ mod tests {
         InodePolicy {
             regions: regions.to_vec(),
             sync,
+            skips_volume: false,
         }
     }
 

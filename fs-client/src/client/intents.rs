@@ -39,6 +39,9 @@ pub trait Watcher: Sync {
     /// Called before a change that takes some protection from a tree.
     fn weakening(&self, old: &Intent, new: &Intent);
 
+    /// Called before the volume's policy applies again to a tree that has left it out.
+    fn rejoining_volume(&self, _intent: &Intent) {}
+
     /// Called for a nested tree that the change spares, so that the tree keeps its protection.
     fn sparing(&self, _intent: &Intent) {}
 
@@ -202,11 +205,11 @@ impl TreeChange<'_> {
     async fn replace(&self, new: &Intent) -> Result<()> {
         let trees = self.client.fs.trees();
         let top = new.top.ino;
-        // An intent without regions protects nothing. It is stored only if its tree may lie inside another, to exempt
+        // An intent with an empty policy asks for nothing. It is stored only if its tree may lie inside another, to exempt
         // it from that tree's intent. For this change's own top, `outer` tells: it is the nearest intent above. Any
         // other top is usually below this change's, and the intents above it are not looked up, so it counts as nested.
         let may_be_nested = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
-        let is_needed = !new.policy.regions.is_empty() || may_be_nested;
+        let is_needed = !new.policy.is_empty() || may_be_nested;
 
         // A concurrent write is no conflict if it leaves the policy and survival as they were, or as they are to be.
         let protection = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
@@ -237,6 +240,10 @@ impl TreeChange<'_> {
         if is_weakened {
             self.watcher.weakening(old, &new);
         }
+        if old.policy.skips_volume && !new.policy.skips_volume {
+            self.watcher.rejoining_volume(old);
+        }
+        let leaves_volume = new.policy.skips_volume && !old.policy.skips_volume;
 
         // The write must succeed if the tree has survival before or after it, so pass an intent that has it, if any.
         let stricter = if new.survival.is_some() { &new } else { old };
@@ -246,7 +253,7 @@ impl TreeChange<'_> {
         // So wait until it has noticed the change. `in_force` is the intent that it would be applying: the one recorded
         // for `old.top`, or else the one for this change's top, or else the nearest above that top.
         let in_force = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
-        if is_weakened && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
+        if (is_weakened || leaves_volume) && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;
         }
         Ok(())

@@ -5,7 +5,8 @@
 //!
 //! The rule: while the tree is walked, the file only gains. Afterwards the other trees with an intent are searched for
 //! its names, and it loses only what none of them asks for. An interruption at any point leaves it too much, and never
-//! too little.
+//! too little. Directories without an intent follow the volume's policy and cannot be searched, so the file leaves the
+//! volume's regions out only if the walk has met all its names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,17 +30,29 @@ struct LinkedFile {
     node: NodeRef,
     /// What the names that were found so far ask for.
     wanted: InodePolicy,
+    /// The number of its names that the walk has met.
+    names_met: u32,
 }
 
 impl WeakenedLinks {
-    /// Records what one name of a file asks for.
+    /// Records what one name in the changed tree asks for.
     pub(super) fn note(&self, node: NodeRef, policy: &InodePolicy) {
         let mut files = self.0.lock();
         let file = files.entry(node.ino).or_insert_with(|| LinkedFile {
             node,
             wanted: policy.clone(),
+            names_met: 0,
         });
         file.wanted = file.wanted.union(policy);
+        file.wanted.skips_volume &= policy.skips_volume;
+        file.names_met += 1;
+    }
+
+    /// Records the policy of another tree, if the inode with a name there is one of these files.
+    fn note_elsewhere(&self, ino: InodeId, policy: &InodePolicy) {
+        if let Some(file) = self.0.lock().get_mut(&ino) {
+            file.wanted = file.wanted.union(policy);
+        }
     }
 
     fn take(&self) -> Vec<LinkedFile> {
@@ -48,10 +61,6 @@ impl WeakenedLinks {
 
     fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
-    }
-
-    fn contains(&self, ino: InodeId) -> bool {
-        self.0.lock().contains_key(&ino)
     }
 
     /// Whether a name below this policy would keep any file from losing something.
@@ -101,7 +110,9 @@ impl TreeChange<'_> {
     /// Keeps a file in `links` only if it is to lose something.
     async fn note_if_weakened(&self, file: LinkedFile, links: &WeakenedLinks) -> Result<()> {
         match self.client.fs.writes().inode_policy(file.node).await {
-            Ok(present) if !file.wanted.covers(&present) => links.note(file.node, &file.wanted),
+            Ok(present) if !file.wanted.covers(&present) || file.wanted.skips_volume != present.skips_volume => {
+                links.0.lock().insert(file.node.ino, file);
+            }
             Ok(_) | Err(Errno::ESTALE | Errno::ENOENT) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -118,9 +129,7 @@ impl TreeChange<'_> {
             if depth > 0 && self.begins_other_tree(node, &top.path) {
                 return std::future::ready(Ok(None));
             }
-            if links.contains(node.ino) {
-                links.note(node, &intent.policy);
-            }
+            links.note_elsewhere(node.ino, &intent.policy);
             std::future::ready(Ok(Some(())))
         };
         trees
@@ -156,23 +165,25 @@ impl TreeChange<'_> {
         }
     }
 
-    async fn weaken(&self, LinkedFile { node, wanted }: LinkedFile) -> Result<()> {
+    async fn weaken(
+        &self,
+        LinkedFile {
+            node,
+            wanted,
+            names_met,
+        }: LinkedFile,
+    ) -> Result<()> {
         let writes = self.client.fs.writes();
         let weakening = async {
             let present = writes.inode_policy(node).await?;
-            // Another name may lie below a directory of a *host*: another group, below whose directories the file's
-            // group has had inodes. No intent has a host's group policy, so the file keeps the regions of all those.
-            let host_regions = self.registry.regions_of_hosts(node.home);
-            let needed = wanted.union(&InodePolicy {
-                regions: Vec::from_iter(host_regions),
-                sync: 0,
-            });
+            let has_met_all = names_met >= self.client.fs.attrs().attr(node).await?.nlink;
             // Nothing is added here, because an intent may still name a region that has been removed.
             let policy = InodePolicy {
-                sync: present.sync.min(needed.sync),
-                ..present.clone()
+                regions: present.regions.clone(),
+                sync: present.sync.min(wanted.sync),
+                skips_volume: wanted.skips_volume && (present.skips_volume || has_met_all),
             };
-            let policy = policy.filtered(|region| needed.regions.contains(&region));
+            let policy = policy.filtered(|region| wanted.regions.contains(&region));
 
             self.note_dropped(&present, &policy);
             writes.set_inode_policy(node, &policy).await

@@ -1,20 +1,16 @@
 //! Where metadata and contents are kept: placements and data policies.
 //!
 //! An inode's *home* is the group that holds it. A directory's *placement* is the home that it gives to new inodes. A
-//! *data policy* lists the regions that keep copies of contents; groups have one, and so may single inodes. An inode
-//! that moves leaves its group's policy behind, so the regions that it would lose can first be added to its own.
+//! *data policy* lists the regions that keep copies of contents. It belongs to the volume or to an inode, so no move changes it.
 //!
 //! An *intent* records the protection that was asked for a tree, whose root is its *top*. A *surviving* tree is one
 //! that is to outlive any region.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use client_core::intents;
-use futures::{StreamExt, stream};
-use metadata::wire::copies::InodePolicy;
 use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{FsOp, NewNode};
 
@@ -28,10 +24,7 @@ use super::user::SEARCH;
 use super::{Client, TreeChange};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::fs::{Visit, Walk, log_errno};
-
-/// Files whose policies are changed at once.
-const FILES_AT_ONCE: usize = 128;
+use crate::fs::{Visit, Walk};
 
 /// A directory whose placement differs from its parent's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,14 +92,6 @@ impl Client {
         self.change_own_tree(path).await?.place(group, true, report).await
     }
 
-    /// Prepares a directory for its placement on `group`, and with `moves` also everything below it. Each inode's own
-    /// data policy gains the regions that its present group's policy has and that of `group` lacks. Returns all such
-    /// regions.
-    pub async fn keep_group_policies(&self, path: &str, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
-        self.keep_policies(vec![self.own_directory(path).await?], group, moves)
-            .await
-    }
-
     /// The regions of all data policies in a tree that have `sync`, under which `close` and `fsync` wait for copies.
     /// With a `level`, only the directories at that depth below `top` count.
     #[doc(hidden)]
@@ -129,14 +114,9 @@ impl Client {
         Ok(std::mem::take(&mut regions.lock()))
     }
 
-    /// Moves files, each with all its names, and keeps their groups' policies as [`Client::keep_group_policies`] does.
+    /// Moves files, each with all its names.
     #[doc(hidden)]
     pub async fn move_files(&self, files: Vec<NamedInode>, group: GroupId) -> Result<MoveProgress> {
-        let nodes = files
-            .iter()
-            .map(|file| file.node)
-            .filter(|node| node.kind == FileKind::File);
-        self.keep_policies(nodes.collect(), group, true).await?;
         Ok(relocation::move_files(&self.fs, files, group).await?)
     }
 
@@ -182,61 +162,6 @@ impl Client {
                 ..size
             }),
         }
-    }
-
-    /// Does the work of `keep_group_policies` for several files or trees.
-    async fn keep_policies(&self, tops: Vec<NodeRef>, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
-        // Only the tree's groups are asked: any other may be down.
-        let known = tokio::sync::Mutex::new(BTreeMap::<GroupId, Vec<u16>>::new());
-        let regions_of = async |group: GroupId| {
-            let mut known = known.lock().await;
-            if let Entry::Vacant(entry) = known.entry(group) {
-                let status = self.copies(group).await.map_err(|error| log_errno(&error))?;
-                entry.insert(status.policy.unwrap_or_default().regions);
-            }
-            Ok::<_, Errno>(known[&group].clone())
-        };
-
-        let (covered, kept) = (&regions_of(group).await?, &Mutex::new(BTreeSet::new()));
-        let (regions_of, writes) = (&regions_of, self.fs.writes());
-        let keep = |Visit { node, .. }| async move {
-            let old = if node.kind == FileKind::Directory {
-                self.fs.attrs().attr(node).await?.placement
-            } else {
-                node.home
-            };
-            let mut lacking = regions_of(old).await?;
-            lacking.retain(|region| !covered.contains(region));
-            if lacking.is_empty() {
-                return Ok(moves.then_some(()));
-            }
-            kept.lock().extend(lacking.iter().copied());
-            let own = writes.inode_policy(node).await?;
-            writes
-                .set_inode_policy(
-                    node,
-                    &own.union(&InodePolicy {
-                        regions: lacking,
-                        sync: 0,
-                    }),
-                )
-                .await?;
-            Ok(moves.then_some(()))
-        };
-
-        let walk = |top| self.fs.trees().walk(Walk::CONTENTS, (top, ()), keep, |_, _| {});
-        let mut walks = stream::iter(tops).map(walk).buffer_unordered(FILES_AT_ONCE);
-        while walks.next().await.transpose()?.is_some() {}
-        Ok(std::mem::take(&mut kept.lock()))
-    }
-
-    async fn own_directory(&self, path: &str) -> Result<NodeRef> {
-        let attr = self.walk(path).await?;
-        if attr.kind != FileKind::Directory {
-            return Err(Errno::ENOTDIR.into());
-        }
-        self.user.check_owner(&attr)?;
-        Ok(attr.node())
     }
 
     /// Directories placed otherwise than their parents, at most `depth` levels below the root.
@@ -416,9 +341,6 @@ impl TreeChange<'_> {
 
     /// Moves the top and its contents to a group, without the trees below it that have intents. Records nothing.
     pub async fn gather(&self, group: GroupId, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
-        self.client
-            .keep_policies(vec![self.top.attr.node()], group, true)
-            .await?;
         if self.top.attr.kind == FileKind::Directory {
             self.client
                 .fs

@@ -3,6 +3,8 @@
 //! Each inode stores its own policy, so a change visits the whole tree. The *intent*, which records the protection that
 //! was asked for a tree, is rewritten before the tree's inodes. A nested tree that was itself asked to outlive any
 //! region is *shielded*: a change of a directory above it may add regions, but drops only those that are out of use.
+//! Nor does such a change add regions to a nested tree that leaves the volume's regions out: its contents must stay where
+//! they were asked to be.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +21,30 @@ use super::{Client, TreeChange};
 use crate::error::Result;
 use crate::fs::{Visit, Walk};
 
+/// How much of a change reaches an inode, from the most to the least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    /// All of it.
+    Whole,
+    /// The inode is in a shielded tree.
+    Shielded,
+    /// The inode is in a tree that leaves the volume's regions out. It only loses regions that are out of use.
+    Confined,
+}
+
+impl Reach {
+    /// What a nested tree lets through.
+    fn of(nested: &Intent) -> Reach {
+        if nested.policy.skips_volume {
+            Reach::Confined
+        } else if intents::is_shielded(nested) {
+            Reach::Shielded
+        } else {
+            Reach::Whole
+        }
+    }
+}
+
 impl Client {
     /// The own data policy of a file or directory.
     pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
@@ -26,7 +52,7 @@ impl Client {
     }
 
     /// Sets the own data policy of a file, or of a directory and all below it. A tree below it that is to outlive any
-    /// region only gains regions. Returns the number of inodes; `report` gets those done and found so far. After a
+    /// region only gains regions, and one that leaves the volume's regions out stays as it is. Returns the number of inodes; `report` gets those done and found so far. After a
     /// failure, another call sets the rest.
     pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
         self.change_policy(path, |_| policy.clone(), report).await
@@ -82,16 +108,15 @@ impl TreeChange<'_> {
 
         // If the change clears a directory's policy, the top is cleared last. After an interruption, the top's policy
         // then shows that inodes below it may still have theirs.
-        let is_cleared =
-            top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).regions.is_empty();
+        let is_cleared = top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).is_empty();
         // A second walk then finds the entries that were created in the top meanwhile. It skips those in this set.
         let visited_children = &Mutex::new(BTreeSet::new());
         let links = &WeakenedLinks::default();
-        // A visit's context is its directory's path, and whether that directory is in a shielded tree. A visit returns
+        // A visit's context is its directory's path, and how much of the change reaches that directory. A visit returns
         // the context for the inode's entries, or `None` to skip them.
-        let set = |visit: Visit<(Arc<str>, bool)>| async move {
+        let set = |visit: Visit<(Arc<str>, Reach)>| async move {
             let Visit { node, depth, .. } = visit;
-            let (parent_path, is_parent_shielded) = &visit.above;
+            let (parent_path, parent_reach) = &visit.above;
             let path = visit.path_in(parent_path);
             if is_cleared && depth == 0 {
                 // Both walks only pass through the top, which is cleared between them.
@@ -110,11 +135,8 @@ impl TreeChange<'_> {
             {
                 nested = None;
             }
-            let is_shielded = *is_parent_shielded || nested.is_some_and(intents::is_shielded);
-            let next = |old: &InodePolicy| match is_shielded {
-                true => intents::shielded_policy(old, &change(old), |region| self.watcher.is_in_use(region)),
-                false => change(old),
-            };
+            let reach = nested.map_or(Reach::Whole, Reach::of).max(*parent_reach);
+            let next = |old: &InodePolicy| self.policy_within(reach, old, change(old));
             if let Some(nested) = nested {
                 let nested = Intent {
                     path: path.clone(),
@@ -133,13 +155,14 @@ impl TreeChange<'_> {
                 // Until its other names are known, such a file only gains.
                 links.note(node, &policy);
                 policy = policy.union(&present);
+                policy.skips_volume &= present.skips_volume;
             }
             self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;
-            Ok(Some((path.into(), is_shielded)))
+            Ok(Some((path.into(), reach)))
         };
 
-        let start = (top, (Arc::from(self.top.path.as_str()), false));
+        let start = (top, (Arc::from(self.top.path.as_str()), Reach::Whole));
         let done = fs.trees().walk(Walk::CONTENTS, start.clone(), set, &mut report).await?;
         // Later this also has the other trees that are reopened.
         let reached = self.rewritten();
@@ -153,6 +176,15 @@ impl TreeChange<'_> {
             self.weaken_links(links, &reached).await?;
         }
         Ok(done)
+    }
+
+    /// The policy that an inode gets when the command asks to change `old` to `new`.
+    fn policy_within(&self, reach: Reach, old: &InodePolicy, new: InodePolicy) -> InodePolicy {
+        match reach {
+            Reach::Whole => new,
+            Reach::Shielded => intents::shielded_policy(old, &new, |region| self.watcher.is_in_use(region)),
+            Reach::Confined => old.filtered(|region| new.regions.contains(&region) || self.watcher.is_in_use(region)),
+        }
     }
 
     /// Adds to `dropped` the regions that `new` lacks, and the old `sync` if `new` lowers it.

@@ -24,6 +24,7 @@ pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::NextBlob(_)
         | Done::Account(..)
         | Done::Ledger(_)
         | Done::Moved(_)
@@ -64,6 +65,7 @@ pub fn forget_directories(done: &mut Done) {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::NextBlob(_)
         | Done::Account(..)
         | Done::Ledger(_)
         | Done::Moved(_)

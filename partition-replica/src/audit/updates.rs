@@ -169,6 +169,7 @@ pub(super) fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             change:
                 PolicyChange::Covered(_)
                 | PolicyChange::Unregistered(_)
+                | PolicyChange::Pin { .. }
                 | PolicyChange::BucketReplaced(_)
                 | PolicyChange::NewBucket { .. },
             ..
@@ -178,7 +179,10 @@ pub(super) fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             change: PolicyChange::Replace { regions, .. },
             ..
         } => ("policy", json!({ "regions": regions })),
-        FsOp::SetInodeData { policy, .. } => ("policy", json!(policy)),
+        FsOp::SetInodeData { policy, .. } => (
+            "policy",
+            json!({ "regions": policy.regions, "sync": policy.sync, "only": policy.skips_volume }),
+        ),
         FsOp::SetTopology { .. } => plain("topology"),
         FsOp::Ledger {
             label,

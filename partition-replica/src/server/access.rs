@@ -67,8 +67,9 @@ pub trait NodeServices: Send + Sync {
     /// Reads blobs in a bucket, and returns the sound ones.
     fn check_blobs(&self, check: BlobCheck) -> Pin<Box<dyn Future<Output = Result<Vec<BlobId>, String>> + Send>>;
 
-    /// Whether contents that these regions may have can go into the log of a group with these members.
-    fn may_log(&self, group: GroupId, members: &Membership, allowed_regions: &BTreeSet<u16>) -> bool;
+    /// Whether contents that these regions may have can go into the log of a group with these members. `volume`
+    /// has the regions of the volume's policy.
+    fn may_log(&self, group: GroupId, members: &Membership, volume: &[u16], allowed_regions: &BTreeSet<u16>) -> bool;
 }
 
 /// The node's access document and its tenants' clients. Until it has a document, it admits no tenant.

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::rows::compaction;
+use metadata::rows::{compaction, copies};
 use metadata::wire::codec;
 use metadata::wire::compaction::LoggedWrite;
 use metadata::wire::op::FsOp;
@@ -38,6 +38,12 @@ fn may_log(shared: &NodeContext, group: GroupId, write: LoggedWrite) -> Option<b
     let mut allowed_regions = BTreeSet::from_iter(named);
     allowed_regions.insert(write.origin);
 
+    let volume = replica.view.with_state(copies::policy)?.unwrap_or_default();
     let members = shared.router.members().of(group)?;
-    Some(shared.access.services()?.may_log(group, &members, &allowed_regions))
+    Some(
+        shared
+            .access
+            .services()?
+            .may_log(group, &members, &volume.regions, &allowed_regions),
+    )
 }

@@ -1,7 +1,6 @@
 //! The rules by which a new directory, a *unit*, lives in the group of its creator's region.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use cluster::config::{Cluster, Rule};
@@ -67,27 +66,6 @@ pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<Strin
             errno.into(),
         )),
     }
-}
-
-/// Whether a rule makes a unit of the directory at this path.
-pub(crate) async fn is_unit(client: &Client, cluster: &Cluster, path: &str) -> Result<bool> {
-    // The rule on the root is above the regions' own directories, but has not placed them.
-    if cluster.placements.iter().any(|placement| placement.path == path) {
-        return Ok(false);
-    }
-
-    let deepest = cluster.rules.iter().map(|rule| rule.depth).max().unwrap_or(0);
-    for (depth, above) in (1..=deepest).zip(Path::new(path).ancestors().skip(1).filter_map(Path::to_str)) {
-        let ino = client
-            .stat(above)
-            .await
-            .map_err(|error| connect::path_failure(above, error))?
-            .ino;
-        if let Some(rule) = cluster.rules.iter().find(|rule| rule.directory.ino == ino) {
-            return Ok(rule.depth == depth);
-        }
-    }
-    Ok(false)
 }
 
 /// Waits until clients have stopped following a rule that has changed.

@@ -23,6 +23,7 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt, stream};
+use health::policies::is_unified;
 use health::promises::{Assessment, is_derived, is_followed_by, successor_of};
 use health::status;
 use maintenance::registry::{Feed, SILENCE_MAX, is_running};
@@ -33,8 +34,9 @@ use metadata::wire::types::InodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::promises::unify::Readiness;
 use crate::promises::{Enforcer, relocated};
-use crate::source;
+use crate::{data, source};
 
 /// The pause between two rounds of repairs.
 const ROUND_PAUSE: Duration = Duration::from_secs(3);
@@ -137,7 +139,7 @@ impl Steward {
             loop {
                 sleep(ROUND_PAUSE).await;
                 if let Some(registry) = self.leading().filter(|registry| !registry.commands().any(is_running)) {
-                    self.mend_groups(observed.take()).await;
+                    self.mend_groups(observed.take(), &registry).await;
                     self.update_sources().await;
                     self.round(&registry, &mut audits_due).await;
                 }
@@ -148,9 +150,17 @@ impl Steward {
 
     /// Updates the groups whose *suspensions* (the lost regions for which writers do not wait) are outdated. Also
     /// repairs the inodes that a group has recorded as *uncovered*: they have entered a directory without getting its
-    /// policy.
-    async fn mend_groups(&self, facts: Facts) {
+    /// policy. And it gives a group the volume's regions that an interrupted command has not given it.
+    async fn mend_groups(&self, facts: Facts, registry: &Registry) {
         let cluster = &self.present.borrow().clone();
+        if is_unified(cluster, registry) {
+            for group in facts.groups_short_of_volume() {
+                self.attempt(cluster, async |enforcer, _| {
+                    data::add_volume_regions(enforcer.client, cluster, group).await
+                })
+                .await;
+            }
+        }
         if facts.outdated_suspensions().next().is_some() {
             self.attempt(cluster, async |enforcer, _| enforcer.spread_suspensions(&facts).await)
                 .await;
@@ -206,6 +216,10 @@ impl Steward {
         // Releases without a registry recorded no intents, so first infer those from the trees' policies.
         if !is_derived(cluster, registry) {
             return self.attempt(cluster, async |enforcer, _| enforcer.derive().await).await;
+        }
+
+        if !is_unified(cluster, registry) && self.unify(cluster).await {
+            return;
         }
 
         audits_due.retain(|top, _| registry.intent(*top).is_some());
@@ -281,6 +295,34 @@ impl Steward {
             .await;
             let pause = (began.elapsed() * PAUSE_FACTOR).max(if is_clean { AUDIT_PAUSE } else { RETRY_PAUSE });
             audits_due.insert(intent.top.ino, Instant::now() + pause);
+        }
+    }
+
+    /// Converts the policies that groups have from an earlier release, if all groups are ready. Returns whether that has
+    /// succeeded, and so may have changed the intents.
+    async fn unify(&self, cluster: &Cluster) -> bool {
+        let readiness = Readiness::ask(&self.client, cluster).await;
+        if !readiness.is_upgraded || !readiness.has_primaries {
+            return false;
+        }
+
+        let mut is_done = false;
+        self.attempt(cluster, async |enforcer, _| {
+            // A command may change the same policies, and so may another node that leads.
+            tokio::select! {
+                done = enforcer.unify() => is_done = done.map(|()| true)?,
+                () = self.disturbed() => {}
+            }
+            Ok(())
+        })
+        .await;
+        is_done
+    }
+
+    /// Returns when this node stops leading, or a command begins.
+    async fn disturbed(&self) {
+        while self.leading().is_some_and(|now| !now.commands().any(is_running)) {
+            sleep(WATCH_PAUSE).await;
         }
     }
 

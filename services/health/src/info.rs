@@ -11,6 +11,7 @@ use metadata::wire::types::{Attr, BlobId, BlobRef, Content, FileKind};
 use serde::Serialize;
 
 use crate::names::region_name;
+use crate::policies::InEffect;
 
 /// A range of a file's contents.
 #[derive(Default, Serialize)]
@@ -49,6 +50,8 @@ pub struct Info<'a> {
     pub learners: Vec<&'a str>,
     /// The regions of the inode's own data policy, which are to keep a copy of each of its blobs.
     pub policy: Vec<String>,
+    /// All regions that are to keep a copy, by any policy.
+    pub in_effect: InEffect,
     /// The contents, by offset. Ranges that no piece covers are holes.
     pub pieces: Vec<Piece>,
     /// The bytes of those pieces that are in blobs.
@@ -72,6 +75,9 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
         .iter()
         .map(|number| region_name(cluster, *number))
         .collect();
+    let in_effect = InEffect::at(client, cluster, path)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?;
 
     let (members, pieces) = (
         Members::ask(client, cluster).await,
@@ -104,6 +110,7 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
         voters,
         learners,
         policy,
+        in_effect,
         pieces,
         used_bytes,
         stored_bytes,

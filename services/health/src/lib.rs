@@ -5,6 +5,7 @@ pub mod explain;
 pub mod info;
 pub mod metrics;
 pub mod names;
+pub mod policies;
 pub mod promises;
 pub mod sources;
 pub mod status;

@@ -85,6 +85,7 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
                 add,
                 remove: &[],
                 sync: 0,
+                skips_volume: false,
                 is_tree: false,
                 checks_buckets: true,
             };
@@ -175,8 +176,7 @@ async fn create_region_group(operator: &Operator<'_>, Region { name, .. }: &Regi
         .id;
 
     // Record the group in the root's *intent*, the stored form of the protection that was asked for the tree. The
-    // backup and the checks of that protection read it. The group has the root's policy, so unlike `place auto` this
-    // need not walk the tree.
+    // backup and the checks of that protection read it.
     let root = client.fs().table().directory(InodeId::ROOT);
     client
         .fs()

@@ -114,6 +114,7 @@ impl World {
         let policy = InodePolicy {
             regions: regions.to_vec(),
             sync,
+            skips_volume: false,
         };
         // The possible regions of the voters: `layouts` for the file's group, and `others` for the other group.
         let mut layouts = vec![vec![LOCAL], vec![LOCAL, LOCAL, 3], vec![0, 1, 2]];

@@ -138,7 +138,15 @@ impl World {
     }
 
     fn set_policy(&mut self, number: usize, regions: Vec<u16>) -> Checked {
-        let (node, policy, mut from) = (self.files[number].node, InodePolicy { regions, sync: 0 }, 0);
+        let (node, policy, mut from) = (
+            self.files[number].node,
+            InodePolicy {
+                regions,
+                sync: 0,
+                skips_volume: false,
+            },
+            0,
+        );
         loop {
             match self.groups.submit(&FsOp::SetInodeData {
                 node,

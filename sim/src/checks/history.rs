@@ -275,6 +275,7 @@ fn is_told(executed: &Outcome, told: &Outcome) -> bool {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)

@@ -295,6 +295,7 @@ impl Application {
             InodePolicy {
                 regions: self.some_regions(),
                 sync: 0,
+                skips_volume: false,
             },
             0,
         );

@@ -1,6 +1,6 @@
 //! `globalfs data`: shows and changes *data policies*, and checks that the buckets obey them.
 //!
-//! A blob is stored in the bucket of the region that wrote it. The policy of its group, and that of its file, name the
+//! A blob is stored in the bucket of the region that wrote it. The volume's policy, and that of its file, name the
 //! further regions that keep a copy.
 
 mod log_first;
@@ -31,7 +31,8 @@ use crate::tool::with_client;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs data set /mnt/globalfs --regions us,eu       everything is kept in both buckets
-  globalfs data set /mnt/globalfs/eu --regions eu,ap    only the subtree of one group
+  globalfs data set /mnt/globalfs/eu --regions ap       this tree is kept in a third one too
+  globalfs data set /mnt/globalfs/hr --only eu          and this one is not copied to us
   globalfs data set /mnt/globalfs/eu/orders --regions eu,us --sync 1
   globalfs data list
   globalfs data status --wait
@@ -51,23 +52,23 @@ pub struct DataArgs {
 enum Action {
     /// Keep copies of file contents, present and future, in these regions' buckets
     #[command(after_help = "Examples:
-  globalfs --config cluster.toml data set / --regions ap              all groups, also later ones
-  globalfs data set /mnt/globalfs/eu --regions eu,ap                  the group of a placed subtree
-  globalfs data set /mnt/globalfs/eu --regions ap --tree              that subtree, and no other of its group
-  globalfs data set /mnt/globalfs/eu/models --regions ap              any other directory, or a file
+  globalfs --config cluster.toml data set / --regions ap              the volume's policy
+  globalfs data set /mnt/globalfs/eu/models --regions ap              a directory or a file, besides the volume's regions
+  globalfs data set /mnt/globalfs/eu/hr --only eu                     instead of the volume's regions
+  globalfs data set /mnt/globalfs/scratch --only                      only where each file is written
   globalfs data set /mnt/globalfs/eu/orders --regions eu,us --sync 1  close and fsync wait for a second region
   globalfs data set /mnt/globalfs --add ap --remove eu                the other regions stay
   globalfs data set /mnt/globalfs/eu --none
 
-The root and placed subtrees stand for whole groups: that is one update, and covers every file that lives there. \
-Elsewhere, and with --tree or --sync, the command walks the tree and sets each file and directory; repeat it after an \
-interruption. Files that are created or moved there then take the policy, and keep it. A file is kept where \
-it was written, in its group's regions, and in its own. The command names the regions that it drops from a policy; \
+A file is kept where it was written, in the volume's regions, and in those of the nearest directory with a policy. \
+The root stands for the volume. Elsewhere, and with --tree or --sync, the command walks the tree and sets each file and \
+directory, except in trees of --only below it; repeat it after an interruption. Files that are created or moved there \
+take the policy's regions, and keep them. The command names the regions that it drops from a policy; \
 their copies stay until `globalfs data trim`.")]
     Set(set::SetArgs),
-    /// Show the policies of groups and directories
+    /// Show the policies of the volume and of directories, and the regions in effect
     #[command(
-        after_help = "Examples:\n  globalfs data list --depth 4\n  globalfs data list --json | jq '.groups[].regions'"
+        after_help = "Examples:\n  globalfs data list --depth 4\n  globalfs data list --json | jq '.volume, .directories[].in_effect'"
     )]
     List {
         /// How many levels below the root to look for directories with a policy of their own
@@ -174,31 +175,46 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
-    let Policies { groups, directories } = data::policies(client, cluster, depth).await?;
+    let Policies {
+        volume,
+        groups,
+        directories,
+    } = data::policies(client, cluster, depth).await?;
     if json {
         say!(
             "{}",
-            json!({ "schema": 1, "groups": groups, "directories": directories })
+            json!({ "schema": 1, "volume": volume, "groups": groups, "directories": directories })
         );
         return Ok(Exit::Done);
     }
-    let mut table = Table::new(["group", "contents are stored in"]);
-    for GroupPolicy { group, regions } in groups {
-        let kept = std::iter::once("the writer's region").chain(regions.iter().map(String::as_str));
-        table.row(vec![group, kept.collect::<Vec<_>>().join(", ")]);
+
+    let mut table = Table::new(["policy of", "contents are kept in", "close waits for"]);
+    table.row(vec!["the volume".to_owned(), kept_in(&volume), "0".to_owned()]);
+    for DirectoryPolicy {
+        path, sync, in_effect, ..
+    } in directories
+    {
+        table.row(vec![
+            cluster::text::plain(&path),
+            in_effect.to_string(),
+            sync.to_string(),
+        ]);
     }
     say_all(&table.render());
-    if !directories.is_empty() {
-        let mut own = Table::new(["directory", "also stored in", "close waits for"]);
-        for DirectoryPolicy { path, regions, sync } in directories {
-            let regions = if regions.is_empty() {
-                "-".into()
-            } else {
-                regions.join(", ")
-            };
-            own.row(vec![cluster::text::plain(&path), regions, sync.to_string()]);
+
+    for GroupPolicy { group, regions } in groups {
+        if regions != volume {
+            say!(
+                "group {group} keeps contents in {} until an upgrade or a `data set` has finished; see `globalfs doctor`",
+                kept_in(&regions)
+            );
         }
-        say_all(&format!("\n{}", own.render()));
     }
     Ok(Exit::Done)
+}
+
+fn kept_in(regions: &[String]) -> String {
+    let mut places = vec!["the writer's region"];
+    places.extend(regions.iter().map(String::as_str));
+    places.join(", ")
 }

@@ -1,19 +1,16 @@
 //! `globalfs data set`: changes a data policy, which names the regions that keep copies of file contents.
 //!
-//! The root and the directories that are placed on a group stand for whole groups: the policy is set on the group, and
-//! covers all its files. Any other path, and any path with `--tree`, gets the policy only on its inodes.
+//! The root stands for the volume. Any other path, and the root with `--tree`, gets the policy on its inodes.
 //! `Report::groups` is then empty.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use admin::data::GroupPolicy;
 use admin::data::set::{self, Plan, Report};
 use clap::{ArgGroup, Args};
-use cluster::config::Cluster;
 use cluster::error::Result;
 use cluster::text::plain;
 use fs_client::Client;
+use health::promises::{command_line, some_of};
 use serde_json::json;
 
 use crate::args::list_item;
@@ -23,13 +20,16 @@ use crate::progress::on_terminal;
 use crate::target::Target;
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["regions", "add", "remove", "none"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["regions", "only", "add", "remove", "none"])))]
 pub struct SetArgs {
     /// A directory or file: a path in a mount, or an absolute path in the volume
     pub path: PathBuf,
     /// The regions; they replace those named before
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = list_item, conflicts_with_all = ["add", "remove"])]
     regions: Vec<String>,
+    /// The regions, instead of the volume's; without names, files stay where they were written
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', num_args = 0..=1, value_parser = list_item, conflicts_with_all = ["regions", "add", "remove", "none"])]
+    only: Option<Vec<String>>,
     /// Add these regions, and keep the others
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = list_item)]
     add: Vec<String>,
@@ -39,10 +39,10 @@ pub struct SetArgs {
     /// `close` and `fsync` wait until this many of these regions, other than the writer's, have the file
     #[arg(long, value_name = "K", default_value_t = 0, conflicts_with_all = ["none", "add", "remove"])]
     sync: u8,
-    /// Make no further copies
+    /// Name no regions; a directory then has only the volume's
     #[arg(long, conflicts_with_all = ["regions", "add", "remove"])]
     none: bool,
-    /// Set only the files and directories at and below the path, also where it would stand for whole groups
+    /// For the root: set the policy of each file and directory, and not the volume's
     #[arg(long)]
     tree: bool,
     /// Skip the check of the buckets, for example if this machine cannot reach them
@@ -54,10 +54,11 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     let (cluster, path) = (&target.cluster, target.path.as_str());
     let plan = Plan {
         path,
-        regions: &args.regions,
+        regions: args.only.as_ref().unwrap_or(&args.regions),
         add: &args.add,
         remove: &args.remove,
         sync: args.sync,
+        skips_volume: args.only.is_some(),
         is_tree: args.tree,
         checks_buckets: !args.no_check,
     };
@@ -70,27 +71,24 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         let document = json!({
             "schema": 1, "path": path, "groups": groups, "inodes": report.inodes, "regions": regions,
             "sync": report.sync, "policies": report.groups, "dropped": report.dropped,
-            "dropped_sync": report.dropped_sync, "other_trees": report.other_trees,
+            "dropped_sync": report.dropped_sync, "other_trees": [], "only": report.skips_volume,
+            "kept_by_volume": report.kept_by_volume,
             "ended_promises": progress.ended_promises(),
         });
         say!("{document}");
         return Ok(Exit::Done);
     }
 
-    show_policies(cluster, path, &report);
-    show_other_trees(path, &report);
+    match report.groups.first() {
+        Some(global) => show_volume(&global.regions, &report.only_trees),
+        None => show_tree(path, &report),
+    }
     if !report.dropped.is_empty() {
         let (listed, option) = (report.dropped.join(", "), report.dropped.join(","));
         say!("dropped from the policy: {listed}. New contents are not copied there; --add {option} resumes that");
     }
     if let sync @ 1.. = report.dropped_sync {
         say!("dropped from the policy: --sync {sync}. `close` and `fsync` wait for fewer regions, or none");
-    }
-    if let Some(GroupPolicy { group, regions }) = report.still_copied(client, cluster).await? {
-        say!(
-            "the policy of group {group} still copies the contents to {}",
-            regions.join(", ")
-        );
     }
     if report.adds_copies {
         say!("`globalfs data status --wait` returns when the copies are made");
@@ -101,62 +99,43 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     Ok(Exit::Done)
 }
 
-// If the policy of exactly one group was set, names the group's other trees, which it affects too.
-fn show_other_trees(path: &str, report: &Report) {
-    const NAMED_MAX: usize = 10;
-    let [GroupPolicy { group, .. }] = &report.groups[..] else {
+fn show_volume(regions: &[String], only_trees: &[String]) {
+    if regions.is_empty() {
+        say!("the contents of the volume get no further copies, except by the policies in `globalfs data list`");
         return;
-    };
-    let holds = match report.other_trees.as_deref() {
-        Some([]) => return,
-        Some(trees) => {
-            let named = trees
-                .iter()
-                .take(NAMED_MAX)
-                .map(|tree| plain(tree))
-                .collect::<Vec<_>>()
-                .join(", ");
-            match trees.len().saturating_sub(NAMED_MAX) {
-                0 => format!("also holds {named}"),
-                more => format!("also holds {named} and {more} more trees"),
-            }
-        }
-        None => "may also hold other trees (see `globalfs place list`)".to_owned(),
-    };
-    say!(
-        "group {group} {holds}, and its policy applies there too; with --tree, only {} is changed",
-        plain(path)
-    );
+    }
+    say!("the contents of the volume are copied to {}", regions.join(", "));
+    if !only_trees.is_empty() {
+        let trees = some_of(only_trees.iter().map(|path| plain(path)));
+        say!("that leaves out the trees of --only: {trees}");
+    }
 }
 
-/// Prints one line for all groups with the same regions, in the order of the regions' numbers.
-fn show_policies(cluster: &Cluster, path: &str, report: &Report) {
-    let numbers = |names: &[String]| {
-        names
-            .iter()
-            .map(|name| cluster.region(name).map_or(u16::MAX, |region| region.number))
-            .collect::<Vec<_>>()
-    };
-    let mut alike: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for GroupPolicy { group, regions } in &report.groups {
-        alike.entry((numbers(regions), regions)).or_default().push(group);
+fn show_tree(path: &str, report: &Report) {
+    let shown_path = plain(path);
+    let regions = report.regions.join(", ");
+    match (report.skips_volume, regions.is_empty()) {
+        (true, true) => say!("the contents of {shown_path} are kept only where they were written"),
+        (true, false) => say!("the contents of {shown_path} are copied only to {regions}"),
+        (false, true) => say!("the contents of {shown_path} get no further copies, except by the volume's policy"),
+        (false, false) => say!("the contents of {shown_path} are copied to {regions}"),
     }
-    if alike.is_empty() {
-        // The policy was set on inodes. The empty list of groups makes the line name the path.
-        alike.insert((Vec::new(), &report.regions), Vec::new());
+    if report.kept_by_volume.is_empty() {
+        return;
     }
-    for ((_, regions), groups) in alike {
-        let (what, rest) = match groups[..] {
-            [] => (path.to_owned(), "their group's policy"),
-            [group] => (format!("group {group}"), "the policies in `globalfs data list`"),
-            _ => (
-                format!("groups {}", groups.join(", ")),
-                "the policies in `globalfs data list`",
-            ),
-        };
-        match regions[..] {
-            [] => say!("the contents of {what} get no further copies, except by {rest}"),
-            _ => say!("the contents of {what} are copied to {}", regions.join(", ")),
-        }
+
+    let names = report.regions.join(",");
+    let sync = report.sync.to_string();
+    let mut words = vec!["data", "set", path, "--only"];
+    if !names.is_empty() {
+        words.push(&names);
     }
+    if report.sync > 0 {
+        words.extend(["--sync", &sync]);
+    }
+    say!(
+        "the volume's policy also copies them to {}; `{}` leaves that out",
+        report.kept_by_volume.join(", "),
+        command_line(&words)
+    );
 }

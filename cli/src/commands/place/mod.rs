@@ -222,12 +222,11 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
     if path == "/" && !args.dry_run {
         setup::await_history_and_rule(client, &target.cluster).await?;
     }
-    let auto::Report { groups, kept_regions } =
-        auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
+    let auto::Report { groups } = auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
 
     if args.output.json {
         let document = json!({
-            "schema": 1, "path": path, "depth": depth, "groups": groups, "kept_regions": kept_regions,
+            "schema": 1, "path": path, "depth": depth, "groups": groups, "kept_regions": [],
             "dry_run": args.dry_run,
         });
         say!("{document}");
@@ -240,13 +239,6 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
             rule_in_words(path, depth, &groups)
         ),
         None => say!("new directories below {} inherit their group", plain(path)),
-    }
-    if !kept_regions.is_empty() {
-        say!(
-            "{} gets its group's data policy as its own: {}",
-            plain(path),
-            kept_regions.join(", ")
-        );
     }
     if args.dry_run {
         say!("nothing was changed");

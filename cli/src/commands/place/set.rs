@@ -33,8 +33,7 @@ pub const HELP: &str = "Examples:
   globalfs --config cluster.toml place set /projects --group eu       a path in the volume
   globalfs place set /mnt/globalfs/orders --survive us,eu,ap          outlives any region; us leads
 
-The directory stays usable while it moves. After an interruption, run the command again. If the old group's \
-data policy has regions that the new group's lacks, they are added to the directory's own policy. \
+The directory stays usable while it moves. After an interruption, run the command again. No file's copies change. \
 A tree of --survive below it stays where it is. \
 The directory /GROUP is created if it is missing.
 
@@ -133,13 +132,10 @@ async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: 
 async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let progress = on_terminal(!args.no_move && !args.output.json);
     place::create_own_directory(client, path, group).await?;
-    let place::Report {
-        progress: MoveProgress { moved, kept, .. },
-        kept_regions,
-    } = place::set(client, cluster, path, group, !args.no_move, &progress).await?;
+    let MoveProgress { moved, kept, .. } = place::set(client, cluster, path, group, !args.no_move, &progress).await?;
     if args.output.json {
         let document = json!({
-            "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
+            "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": [],
             "ended_promises": progress.ended_promises(),
         });
         say!("{document}");
@@ -155,14 +151,6 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
     if kept > 0 {
         say!(
             "{kept} inodes stay in their groups: they have names outside the directory or locks, or are too large to move"
-        );
-    }
-    if !kept_regions.is_empty() {
-        let (path, listed, option) = (plain(path), kept_regions.join(", "), kept_regions.join(","));
-        say!(
-            "group {} does not copy contents to {listed}, so {path} keeps that as its own data policy; `globalfs data \
-             set {path} --tree --remove {option}` drops it",
-            group.name
         );
     }
     Ok(())

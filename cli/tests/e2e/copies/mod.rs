@@ -11,11 +11,13 @@ mod log_first;
 mod loss;
 mod mirrors;
 mod moves;
+mod only;
 mod outage;
 mod policies;
 mod regions;
 mod scrub;
 mod sync;
+mod upgraded;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -92,6 +94,13 @@ fn total(status: &Value, figure: &str) -> u64 {
         .iter()
         .map(|row| row[figure].as_u64().unwrap())
         .sum()
+}
+
+/// The regions whose buckets have a file's only blob, once all copies are made.
+fn holders(cluster: &Cluster, blob: &Path) -> Vec<&'static str> {
+    await_copies(cluster);
+    let regions = ["us", "eu", "ap"].into_iter();
+    regions.filter(|region| blobs(cluster, region).contains(blob)).collect()
 }
 
 fn await_copies(cluster: &Cluster) {

@@ -29,8 +29,8 @@ fn old_and_new_contents_are_copied_and_outlive_their_bucket() {
         [6, 0, 5]
     );
     assert_eq!(
-        json(&cluster, "data list").1["groups"][1],
-        json!({ "group": "us", "regions": ["us", "ap"] })
+        json(&cluster, "data list").1["directories"][0]["regions"],
+        json!(["us", "ap"])
     );
     cluster.globalfs_ok(&["fsck", "--online"]);
 
@@ -46,17 +46,21 @@ fn old_and_new_contents_are_copied_and_outlive_their_bucket() {
     }
     assert!(
         fs::read(cluster.path("ap", "eu/elsewhere")).is_err(),
-        "its group has no policy"
+        "its directory has no policy"
     );
 }
 
 #[test]
-fn regions_own_directory_stands_for_its_group_and_one_of_the_roots_rule_does_not() {
+fn only_the_root_stands_for_the_volume() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
-    fs::create_dir(cluster.path("eu", "films")).unwrap();
 
-    assert_eq!(json(&cluster, "data set /films --regions us").1["groups"], json!([]));
-    assert_eq!(json(&cluster, "data set /eu --regions us").1["groups"], json!(["eu"]));
+    assert_eq!(json(&cluster, "data set /eu --regions us").1["groups"], json!([]));
+    assert_eq!(json(&cluster, "data list").1["volume"], json!([]));
+    assert_eq!(
+        json(&cluster, "data set / --regions us").1["groups"],
+        json!(["global", "us", "eu"])
+    );
+    assert_eq!(json(&cluster, "data list").1["volume"], json!(["us"]));
 }
 
 #[test]
@@ -246,14 +250,12 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
             .collect::<Value>()
     };
     set("/ --regions us");
-    set("/eu --regions eu");
-    assert_eq!(set("/ --add ap")["dropped"], json!([]));
+    assert_eq!(set("/ --add eu,ap")["dropped"], json!([]));
+    assert_eq!(set("/ --remove us")["dropped"], json!(["us"]));
     assert_eq!(
         of_groups(),
-        json!([["us", "ap"], ["us", "ap"], ["eu", "ap"], ["us", "ap"]])
+        json!([["eu", "ap"], ["eu", "ap"], ["eu", "ap"], ["eu", "ap"]])
     );
-    assert_eq!(set("/ --remove us")["dropped"], json!(["us"]));
-    assert_eq!(of_groups(), json!([["ap"], ["ap"], ["eu", "ap"], ["ap"]]));
     let said = cluster.globalfs_ok(&["data", "set", "/", "--regions", "us"]);
     assert!(
         said.contains("dropped from the policy: eu, ap.") && said.contains("--add eu,ap"),
@@ -264,8 +266,11 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
     fs::create_dir_all(cluster.path("us", "us/top/orders")).unwrap();
     set("/us/top/orders --regions us,eu --sync 1");
     assert_eq!(set("/us/top --add ap")["regions"], json!(["ap"]));
-    let orders = json!({ "path": "/us/top/orders", "regions": ["us", "eu", "ap"], "sync": 1 });
-    assert_eq!(json(&cluster, "data list --depth 3").1["directories"][1], orders);
+    let orders = &json(&cluster, "data list --depth 3").1["directories"][1];
+    assert_eq!(
+        [&orders["path"], &orders["regions"], &orders["sync"]],
+        [&json!("/us/top/orders"), &json!(["us", "eu", "ap"]), &json!(1)]
+    );
     assert_eq!(
         refusal(&cluster, "data set /us/top/orders --remove us,eu,ap").0,
         2,
@@ -274,7 +279,7 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
     assert_eq!(refusal(&cluster, "data set /us/top --add eu --remove eu").0, 2);
     let said = cluster.globalfs_ok(&["data", "set", "/us/top", "--remove", "us"]);
     assert!(
-        said.contains("the policy of group us still copies the contents to us"),
+        said.contains("also copies them to us; `globalfs data set /us/top --only ap` leaves that out"),
         "{said}"
     );
     let replaced = set("/us/top --regions ap");
@@ -286,26 +291,15 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
 }
 
 #[test]
-fn a_tree_keeps_its_copies_when_it_is_placed_and_can_have_a_policy_apart_from_its_group() {
+fn a_tree_keeps_its_copies_when_it_is_placed() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
-    for path in ["us/moved/deep", "us/placed", "ap/plain"] {
+    for path in ["us/moved/deep", "us/placed"] {
         fs::create_dir_all(cluster.path("us", path)).unwrap();
     }
     write(&cluster, "us/moved/deep/old", BLOB);
-    let said = cluster.globalfs_ok(&["place", "set", "/us/moved", "--group", "ap"]);
-    assert!(
-        said.contains("data policy") && said.contains("/us/moved --tree --remove us,eu"),
-        "{said}"
-    );
-    assert_eq!(
-        json(&cluster, "place set /us/placed --group ap --no-move").1["kept_regions"],
-        json!(["us", "eu"])
-    );
-    assert_eq!(
-        json(&cluster, "place set /ap/plain --group us").1["kept_regions"],
-        json!([])
-    );
+    cluster.globalfs_ok(&["place", "set", "/us/moved", "--group", "ap"]);
+    cluster.globalfs_ok(&["place", "set", "/us/placed", "--group", "ap", "--no-move"]);
     cluster.sync_all();
     write(&cluster, "us/moved/deep/new", BLOB);
     write(&cluster, "us/placed/new", BLOB);
@@ -319,19 +313,8 @@ fn a_tree_keeps_its_copies_when_it_is_placed_and_can_have_a_policy_apart_from_it
         json!([["us", "eu"]])
     );
 
-    let of_ap = || json(&cluster, "data list").1["groups"][3].clone();
-    let set = json(&cluster, "data set /us/moved --tree --regions eu").1;
-    assert_eq!(
-        [&set["groups"], &set["inodes"], &set["other_trees"]],
-        [&json!([]), &json!(4), &json!([])]
-    );
-    assert_eq!(of_ap(), json!({ "group": "ap", "regions": [] }));
-    let said = cluster.globalfs_ok(&["data", "set", "/us/moved", "--regions", "eu"]);
-    assert!(
-        said.contains("also holds /ap, /us/placed") && said.contains("--tree"),
-        "{said}"
-    );
-    assert_eq!(of_ap(), json!({ "group": "ap", "regions": ["eu"] }));
+    let set = json(&cluster, "data set /us/moved --regions eu").1;
+    assert_eq!([&set["groups"], &set["inodes"]], [&json!([]), &json!(4)]);
 }
 
 #[test]
@@ -359,7 +342,10 @@ fn a_directory_passes_its_policy_on_and_files_keep_it_when_they_move() {
     let listed = json(&cluster, "data list").1;
     assert_eq!(
         listed["directories"],
-        json!([{ "path": "/us/part", "regions": ["ap"], "sync": 0 }])
+        json!([{
+            "path": "/us/part", "regions": ["ap"], "sync": 0,
+            "in_effect": { "regions": [{ "region": "ap", "from": ["/us/part"] }], "only": false },
+        }])
     );
     assert_eq!(json(&cluster, "explain /eu/moved").1["content"], json!([["us", "ap"]]));
     assert_eq!(json(&cluster, "explain /us/beside").1["content"], json!([["us"]]));

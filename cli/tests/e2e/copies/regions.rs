@@ -130,7 +130,7 @@ fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
         Some(6)
     );
     cluster.globalfs_ok(&["node", "remove", "us-1", "--lost"]);
-    cluster.globalfs_ok(&["data", "set", "/", "--remove", "us"]);
+    cluster.globalfs_ok(&["data", "set", "/us", "--remove", "us"]);
     let refused = cluster.globalfs(&["region", "remove", "us"]);
     assert_eq!(
         (refused.status.code(), &refused.stdout[..]),

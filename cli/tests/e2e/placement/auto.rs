@@ -111,13 +111,10 @@ fn a_new_mount_does_not_go_back_to_the_topology_of_a_replica_that_trails() {
 }
 
 #[test]
-fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() {
+fn units_get_the_copies_of_their_directory_and_inherit_while_theirs_is_down() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "eu"]);
-    assert_eq!(
-        json(&cluster, "place auto /us/work --create --depth 2")["kept_regions"],
-        json!(["eu"])
-    );
+    json(&cluster, "place auto /us/work --create --depth 2");
     cluster.sync_all();
     let unit = first_unit(&cluster, "ap", "/us/work/team");
     let file = format!("{unit}/file");
@@ -137,11 +134,6 @@ fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() 
         signal(Signal::CONT);
     });
     assert_eq!(copies(), json!([["us", "eu", "ap"]]));
-    // A unit does not stand for its whole group.
-    assert_eq!(
-        json(&cluster, &format!("data set {unit} --regions eu"))["groups"],
-        json!([])
-    );
 
     cluster.terminate(&Part::Node("ap-1".into()));
     eventually("a directory beside a dead group", || {

@@ -82,7 +82,7 @@ fn whole_files(client: &Client, path: &str, bytes: &[u8], mut new: NewFile, read
 fn placement(client: &Client, path: &str, group: GroupId, policy: &InodePolicy, calls: &mut u64) {
     gives::<()>(client.set_placement(path, group));
     gives::<MoveProgress>(client.move_tree(path, group, |_: MoveProgress| *calls += 1));
-    gives::<BTreeSet<u16>>(client.keep_group_policies(path, group, true));
+
     gives::<Vec<Placed>>(client.placements(0_usize));
     gives::<Explanation>(client.explain(path));
     gives::<InodePolicy>(client.policy(path));
@@ -124,6 +124,7 @@ fn fields(attr: Attr, entry: ListEntry, placed: Placed, explained: Explanation, 
     let _ = InodePolicy {
         regions: Vec::<u16>::new(),
         sync: 0_u8,
+        skips_volume: false,
     };
     let _ = [GroupId(0_u16), GroupId::GLOBAL];
 }

@@ -258,7 +258,7 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
     });
     for (command, arguments) in [
         ("region follow", "ap"),
-        ("data set", "/us --regions us,eu"),
+        ("data set", "/ --regions us,eu"),
         ("data status", "--wait"),
         ("data list", ""),
         ("data scrub", "eu"),

@@ -184,11 +184,22 @@ fn members(cluster: &Cluster) -> usize {
 }
 
 fn check_promises(cluster: &Cluster, release: &Release) {
+    // After the upgrade, the policy of group `us` becomes that of its two trees.
+    let mut expected = release.promises.to_vec();
+    let is_upgraded = level(cluster) > u64::from(Level::PREVIOUS.0);
+    if is_upgraded && expected.pop_if(|last| *last == "group us").is_some() {
+        expected.extend(["/eu/moved-to", "/us"]);
+        expected.sort_unstable();
+    }
+
     // The nodes derive those of a release that has recorded none.
     let report = eventually("the promises to be recorded", || {
         let output = cluster.globalfs(&["doctor", "--json"]);
         let report = String::from_utf8(output.stdout).unwrap();
-        if !output.status.success() || report.contains("not recorded yet") {
+        if !output.status.success()
+            || report.contains("not recorded yet")
+            || (is_upgraded && report.contains(r#""subject":"group us""#))
+        {
             eprintln!("{report}");
             return None;
         }
@@ -196,7 +207,7 @@ fn check_promises(cluster: &Cluster, release: &Release) {
     });
     let promises = report["promises"].as_array().unwrap().iter();
     let told: Vec<_> = promises.map(|promise| promise["subject"].as_str().unwrap()).collect();
-    assert_eq!(told, release.promises, "{report}");
+    assert_eq!(told, expected, "{report}");
 }
 
 /// The previous release's volume waits for the operator. All earlier ones have raised themselves.
@@ -244,6 +255,7 @@ fn volume_opens(release: &Release, state: &str) {
         cluster.sync("us", region);
     }
     upgrade(&cluster, release);
+    check_promises(&cluster, release);
     for region in REGIONS {
         // What came and went has left its trace in the folder's time.
         let trace = expected

@@ -67,6 +67,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
                 return Ok(None);
             };
             let known = copies_of(blob)?;
+            let regions = known.applying(regions);
             let standing = rows::sources::unadopted(store, blob)?.map(|slice| slice.standing);
             if matches!(standing, Some(Standing::Exempt | Standing::Gone)) {
                 return Ok(None);

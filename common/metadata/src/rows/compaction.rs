@@ -163,21 +163,19 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
         || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
 }
 
-/// The regions that must have each of a file's blobs: those of the group's policy and of the file's own. A suspended
+/// The regions that must have each of a file's blobs: those of the volume's policy and of the file's own. A suspended
 /// region is replaced by its substitute, if it has one, and gets its copies when it returns.
 pub fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(ino, POLICY_XATTR))?;
     let own = own
         .map(|value| InodePolicy::decode(&value))
         .transpose()?
-        .unwrap_or_default()
-        .regions;
-    let named = copies::policy(store)?
-        .unwrap_or_default()
-        .regions
-        .into_iter()
-        .chain(own);
+        .unwrap_or_default();
+    let mut named = own.regions;
+    if !own.skips_volume {
+        named.extend(copies::policy(store)?.unwrap_or_default().regions);
+    }
     let suspensions = copies::suspensions(store)?.regions;
-    let all = BTreeSet::from_iter(named.filter_map(|region| suspensions.stand_in(region)));
+    let all = BTreeSet::from_iter(named.into_iter().filter_map(|region| suspensions.stand_in(region)));
     Ok(all.into_iter().collect())
 }

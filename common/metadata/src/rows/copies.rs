@@ -26,9 +26,36 @@ const LISTED_MAX: usize = 100;
 
 /// The copies of one blob that its group refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<RegionCopy>", into = "Vec<RegionCopy>")]
 pub struct BlobCopies {
     /// By region. The origin is among them only while it lacks the blob.
     pub regions: Vec<RegionCopy>,
+    /// The files that use the blob leave the volume's regions out. The blob has to know that itself, because history keeps
+    /// it when those files are gone.
+    pub skips_volume: bool,
+}
+
+/// The layout of [`BlobCopies`] is older than `skips_volume`, which is stored as this last entry. No region has its number.
+const SKIPS_VOLUME_ENTRY: RegionCopy = RegionCopy {
+    region: u16::MAX,
+    slot: None,
+    is_pinned: false,
+};
+
+impl From<BlobCopies> for Vec<RegionCopy> {
+    fn from(mut copies: BlobCopies) -> Vec<RegionCopy> {
+        if copies.skips_volume {
+            copies.regions.push(SKIPS_VOLUME_ENTRY);
+        }
+        copies.regions
+    }
+}
+
+impl From<Vec<RegionCopy>> for BlobCopies {
+    fn from(mut regions: Vec<RegionCopy>) -> BlobCopies {
+        let skips_volume = regions.pop_if(|last| *last == SKIPS_VOLUME_ENTRY).is_some();
+        BlobCopies { regions, skips_volume }
+    }
 }
 
 /// A region that has a blob, or is to get it.
@@ -38,21 +65,26 @@ pub struct RegionCopy {
     pub region: u16,
     /// The place of the pending copy in its queue; `None` if the region has the blob.
     pub slot: Option<Slot>,
-    /// A file's own policy has asked for this copy, so it stays whatever the group's policy says.
+    /// A file's own policy has asked for this copy, so it stays whatever the volume's policy says.
     pub is_pinned: bool,
 }
 
 impl RegionCopy {
-    /// True if a policy asks for this copy of `blob`. `group` has the regions of the group's policy.
-    pub(crate) fn is_wanted(&self, blob: BlobId, group: &[u16], suspensions: &Suspensions) -> bool {
+    /// True if a policy asks for this copy of `blob`. `volume` has the volume's regions, if those apply to the blob.
+    pub(crate) fn is_wanted(&self, blob: BlobId, volume: &[u16], suspensions: &Suspensions) -> bool {
         self.is_pinned
             || self.region == blob.origin
-            || group.contains(&self.region)
+            || volume.contains(&self.region)
             || suspensions.is_substitute(self.region)
     }
 }
 
 impl BlobCopies {
+    /// The volume's regions if they apply to the blob, or else none.
+    pub(crate) fn applying<'v>(&self, volume: &'v [u16]) -> &'v [u16] {
+        if self.skips_volume { &[] } else { volume }
+    }
+
     pub(crate) fn get(&self, region: u16) -> Option<&RegionCopy> {
         self.regions.iter().find(|copy| copy.region == region)
     }
@@ -88,7 +120,8 @@ pub(crate) fn places(store: &dyn Store, blob: BlobId) -> Result<Places, Error> {
     Ok(places)
 }
 
-pub(crate) fn policy(store: &dyn Store) -> Result<Option<Policy>, Error> {
+/// The group's copy of the volume's policy; `None` if it has never had one.
+pub fn policy(store: &dyn Store) -> Result<Option<Policy>, Error> {
     rows::read(store, &keys::policy())
 }
 

@@ -420,6 +420,7 @@ pub(crate) fn registered(subject: Subject) -> Vec<u8> {
         Subject::Command(id) => (2, id.into()),
         Subject::Tree(top) => (3, top.0),
         Subject::Group(id) => (4, id.0.into()),
+        Subject::Unification => (5, 0),
     };
     [&[REGISTERED, kind][..], &number.to_be_bytes()].concat()
 }

@@ -1,9 +1,10 @@
 //! Copies of blobs in other regions' buckets.
 //!
-//! A group's [`Policy`] names the regions that keep all its blobs, and a file's [`InodePolicy`] may name more. The
-//! update that refers to a blob also writes a [`PendingCopy`] for each of them, and only a replicator's report removes
-//! that. So these rows are exactly what the regions lack, whoever has crashed. After a change of a group's policy,
-//! ticks go through the extents to bring the older blobs in line.
+//! The volume's [`Policy`], of which each group has a copy, names the regions that keep all blobs. A file's
+//! [`InodePolicy`] may name more, or leave the volume's out. The update that refers to a blob also writes a
+//! [`PendingCopy`] for each of them, and only a replicator's report removes that. So these rows are exactly what the
+//! regions lack, whoever has crashed. After a change of the volume's policy, ticks go through the extents to bring the
+//! older blobs in line.
 //!
 //! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy
 //! that is made twice does no harm.
@@ -33,7 +34,8 @@ pub const POLICY_XATTR: &[u8] = b"\0data";
 /// From level 7 on, this reason marks the copies of [`Queue::Old`], also while they are claimed.
 pub const BACKFILL: &str = "old";
 
-/// Where a group keeps its blobs, besides the bucket that each was written to.
+/// A group's copy of the volume's policy: where blobs are kept, besides the bucket that each was written to. Up to level 8
+/// each group could have another one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// The regions' numbers, ascending.
@@ -42,13 +44,48 @@ pub struct Policy {
     pub unscanned: Option<(InodeId, u64)>,
 }
 
-/// Where a file's blobs are kept, besides the regions of its group. A directory gives its own to what is created in it.
+/// Where a file's blobs are kept, besides the volume's regions or instead of them. A directory gives its own to what is
+/// created in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "EncodedPolicy", into = "EncodedPolicy")]
 pub struct InodePolicy {
     /// The regions' numbers, ascending.
     pub regions: Vec<u16>,
     /// `close` and `fsync` wait until this many of the regions, other than the writer's, have the file.
     pub sync: u8,
+    /// The volume's policy does not apply, as after `data set --only`.
+    pub skips_volume: bool,
+}
+
+/// An [`InodePolicy`] in rows and logs. Its layout is older than `skips_volume`, which therefore takes a bit of `sync`.
+#[derive(Serialize, Deserialize)]
+struct EncodedPolicy {
+    regions: Vec<u16>,
+    sync: u8,
+}
+
+/// The bit for `skips_volume`. No valid `sync` has it, because that is at most [`REGIONS_MAX`].
+const SKIPS_VOLUME_BIT: u8 = 0x80;
+
+impl From<InodePolicy> for EncodedPolicy {
+    fn from(policy: InodePolicy) -> EncodedPolicy {
+        let flag = if policy.skips_volume { SKIPS_VOLUME_BIT } else { 0 };
+        EncodedPolicy {
+            regions: policy.regions,
+            // A value that is too high must stay invalid, and not turn into the flag.
+            sync: policy.sync.min(!SKIPS_VOLUME_BIT) | flag,
+        }
+    }
+}
+
+impl From<EncodedPolicy> for InodePolicy {
+    fn from(encoded: EncodedPolicy) -> InodePolicy {
+        InodePolicy {
+            regions: encoded.regions,
+            sync: encoded.sync & !SKIPS_VOLUME_BIT,
+            skips_volume: encoded.sync & SKIPS_VOLUME_BIT != 0,
+        }
+    }
 }
 
 impl InodePolicy {
@@ -57,19 +94,26 @@ impl InodePolicy {
         row_codec::decode(POLICY_XATTR, value)
     }
 
-    /// Whether it asks for all that `other` does.
+    /// Whether it changes nothing about the volume's policy.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.regions.is_empty() && !self.skips_volume
+    }
+
+    /// Whether it names all regions of `other`, and waits for as many. The volume's regions are not compared.
     #[must_use]
     pub fn covers(&self, other: &InodePolicy) -> bool {
         self.sync >= other.sync && other.regions.iter().all(|region| self.regions.contains(region))
     }
 
-    /// The weakest policy that covers both.
+    /// The weakest policy that covers both, and treats the volume's regions as this one does.
     #[must_use]
     pub fn union(&self, other: &InodePolicy) -> InodePolicy {
         let regions = std::collections::BTreeSet::from_iter(self.regions.iter().chain(&other.regions).copied());
         InodePolicy {
             regions: regions.into_iter().collect(),
             sync: self.sync.max(other.sync),
+            skips_volume: self.skips_volume,
         }
     }
 
@@ -80,6 +124,7 @@ impl InodePolicy {
         InodePolicy {
             sync: self.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)),
             regions,
+            skips_volume: self.skips_volume,
         }
     }
 }
@@ -298,7 +343,7 @@ pub struct Uncovered {
     pub node: NodeRef,
     /// The directory of the name.
     pub parent: NodeRef,
-    /// It has come from another group and stayed there, so it also needs the regions of this group's policy.
+    /// It has come from another group and stayed there. That mattered while groups had policies of their own.
     pub is_guest: bool,
 }
 
@@ -335,6 +380,16 @@ pub enum PolicyChange {
     },
     /// Records an inode as uncovered although it has its policy, because the registry lacks the groups of its tree.
     Unregistered(Uncovered),
+    /// Makes the copies of some blobs outlast the group's policy, as if their files had asked for them. That also reaches
+    /// the blobs that only history keeps. The outcome is `Exists` unless the `expected` policy has reached all blobs.
+    Pin {
+        /// The regions of the group's policy.
+        expected: Vec<u16>,
+        /// The blobs are also to get no copies by a later policy of the volume.
+        skips_volume: bool,
+        /// The first blob; `None` begins with the group's first.
+        from: Option<BlobId>,
+    },
 }
 
 /// The pending copies of one direction.

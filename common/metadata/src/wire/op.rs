@@ -24,7 +24,7 @@ use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, BUCKET_GENERATION_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL,
     ENFORCEMENT_LEVEL, HISTORY_LEVEL, IMPORT_LEVEL, IMPORT_RECORDS_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL,
     NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL,
-    TOPOLOGY_LEVEL, UNREGISTERED_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    TOPOLOGY_LEVEL, UNREGISTERED_LEVEL, VOLUME_POLICY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -706,6 +706,11 @@ impl FsOp {
             }
             _ if self.has_tail() => COMPACTION_LEVEL,
             FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
+            FsOp::SetInodeData { policy, .. } if policy.skips_volume => VOLUME_POLICY_LEVEL,
+            FsOp::Policy {
+                change: PolicyChange::Pin { .. },
+                ..
+            } => VOLUME_POLICY_LEVEL,
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
@@ -733,6 +738,7 @@ impl FsOp {
                 ..
             } => YIELD_LEVEL,
             FsOp::Register(change) if matches!(change.next, Some(Record::TypedCommand(..))) => COMMAND_KIND_LEVEL,
+            FsOp::Register(change) if change.needs_volume_policy() => VOLUME_POLICY_LEVEL,
             FsOp::Register(_) => REGISTRY_LEVEL,
             FsOp::Repair(_) => REPAIR_LEVEL,
             FsOp::Access(_) => ACCESS_LEVEL,

@@ -184,6 +184,8 @@ pub enum Done {
     Ledger(Box<Ledger>),
     /// The inodes of a batch that have moved, in its order.
     Moved(Vec<InodeId>),
+    /// A pass over the group's blobs goes on at this one, or has ended.
+    NextBlob(Option<crate::wire::types::BlobId>),
 }
 
 impl Done {
@@ -200,6 +202,7 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)
@@ -218,6 +221,7 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)
@@ -236,6 +240,7 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)
@@ -253,6 +258,7 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)

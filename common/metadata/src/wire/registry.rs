@@ -1,6 +1,6 @@
 //! The registry: cluster-wide records that the global group stores. There are three main kinds:
 //!
-//! - An *intent* is the protection that a user has asked for a tree or a group. A tree is named by its *top* inode.
+//! - An *intent* is the protection that a user has asked for a tree. A tree is named by its *top* inode.
 //! - A bucket record identifies the bucket in which a region's copies count.
 //! - A command record describes an operator's command of several steps that has not finished.
 //!
@@ -30,8 +30,10 @@ pub enum Subject {
     Command(u32),
     /// The tree with this top inode.
     Tree(InodeId),
-    /// A group with a policy.
+    /// A group that has a policy of its own from an earlier release.
     Group(GroupId),
+    /// The upgrade from a release in which groups had policies of their own.
+    Unification,
 }
 
 /// One row of the registry.
@@ -45,10 +47,12 @@ pub enum Record {
     Command(CommandRecord),
     /// A tree's protection.
     Tree(Intent),
-    /// A group's policy.
+    /// A group's own policy, as earlier releases have recorded it.
     Group(GroupIntent),
     /// A command that has begun and not ended.
     TypedCommand(CommandKind, CommandRecord),
+    /// The groups' own policies have become those of trees, and each group has the volume's.
+    Unification,
 }
 
 impl Record {
@@ -66,6 +70,7 @@ impl Record {
     pub fn subject(&self) -> Subject {
         match self {
             Record::Derivation => Subject::Derivation,
+            Record::Unification => Subject::Unification,
             Record::Bucket(bucket) => Subject::Bucket(bucket.region),
             Record::Command(command) | Record::TypedCommand(_, command) => Subject::Command(command.id),
             Record::Tree(intent) => Subject::Tree(intent.top.ino),
@@ -230,6 +235,14 @@ pub struct RegistryChange {
     pub next: Option<Record>,
 }
 
+impl RegistryChange {
+    /// Whether programs from before the volume's policy could not read it.
+    pub(crate) fn needs_volume_policy(&self) -> bool {
+        let skips_volume = matches!(&self.next, Some(Record::Tree(intent)) if intent.policy.skips_volume);
+        skips_volume || self.subject == Subject::Unification
+    }
+}
+
 /// Some entries, in the order of their subjects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryPage {
@@ -315,17 +328,10 @@ impl Registry {
         Some(intent)
     }
 
-    /// The policy regions of all other groups below whose directories `guest` has had inodes.
+    /// Whether any tree leaves the volume's regions out, or did until it was removed.
     #[must_use]
-    pub fn regions_of_hosts(&self, guest: GroupId) -> BTreeSet<u16> {
-        let hosts = self
-            .entries
-            .range(Subject::Group(GroupId::GLOBAL)..)
-            .filter_map(|(_, entry)| match &entry.record {
-                Record::Group(host) if host.group != guest && host.guests.contains(&guest) => Some(&host.regions),
-                _ => None,
-            });
-        hosts.flatten().copied().collect()
+    pub fn has_tree_that_skips_volume(&self) -> bool {
+        self.all_intents().any(|intent| intent.policy.skips_volume)
     }
 
     /// The regions in which the rows of group `id` are needed, because it holds protected inodes or directories above

@@ -58,6 +58,7 @@ impl Suspensions {
         InodePolicy {
             regions: regions.into_iter().collect(),
             sync,
+            skips_volume: policy.skips_volume,
         }
     }
 }
@@ -76,12 +77,14 @@ mod tests {
         let policy = InodePolicy {
             regions: vec![0, 2, 3],
             sync: 2,
+            skips_volume: false,
         };
         assert_eq!(
             suspensions.apply(&policy),
             InodePolicy {
                 regions: vec![2],
-                sync: 1
+                sync: 1,
+                skips_volume: false
             }
         );
     }

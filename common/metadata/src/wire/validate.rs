@@ -151,7 +151,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         }
         FsOp::SetData { regions, .. }
         | FsOp::Policy {
-            change: PolicyChange::Replace { regions, .. },
+            change: PolicyChange::Replace { regions, .. } | PolicyChange::Pin { expected: regions, .. },
             ..
         } => policy_regions(regions),
         FsOp::Policy {

@@ -194,6 +194,7 @@ fn only_an_empty_file_without_sync_takes_a_tail_beyond_the_inline_limit() {
     let policy = InodePolicy {
         regions: vec![0, 1],
         sync: 1,
+        skips_volume: false,
     };
     cluster
         .submit(
@@ -425,6 +426,7 @@ fn many_logged_files_without_a_policy_hide_no_debt() {
     let policy = InodePolicy {
         regions: vec![1],
         sync: 0,
+        skips_volume: false,
     };
     cluster
         .submit(

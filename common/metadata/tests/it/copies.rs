@@ -35,6 +35,8 @@ struct World {
     blobs: u64,
     /// The files' own regions.
     own: BTreeMap<usize, Vec<u16>>,
+    /// The files that leave the volume's regions out.
+    only: BTreeSet<usize>,
 }
 
 impl World {
@@ -53,6 +55,7 @@ impl World {
             claimed: Vec::new(),
             blobs: 0,
             own: BTreeMap::new(),
+            only: BTreeSet::new(),
         }
     }
 
@@ -86,13 +89,15 @@ impl World {
     }
 
     fn set_inode(&mut self, node: NodeRef, regions: &[u16]) {
-        let (policy, mut from) = (
-            InodePolicy {
-                regions: regions.to_vec(),
-                sync: 0,
-            },
-            0,
-        );
+        let policy = InodePolicy {
+            regions: regions.to_vec(),
+            ..InodePolicy::default()
+        };
+        self.set_policy(node, &policy);
+    }
+
+    fn set_policy(&mut self, node: NodeRef, policy: &InodePolicy) {
+        let mut from = 0;
         loop {
             match self.cluster.submit(
                 S,
@@ -112,6 +117,22 @@ impl World {
     fn set_file(&mut self, file: usize, regions: &[u16]) {
         self.set_inode(self.files[file], regions);
         self.own.insert(file, regions.to_vec());
+        self.only.remove(&file);
+    }
+
+    fn set_file_only(&mut self, file: usize, regions: &[u16]) {
+        let policy = InodePolicy {
+            regions: regions.to_vec(),
+            sync: 0,
+            skips_volume: true,
+        };
+        self.set_policy(self.files[file], &policy);
+        self.own.insert(file, regions.to_vec());
+        self.only.insert(file);
+    }
+
+    fn wanted(&self, blob: BlobId) -> BTreeSet<u16> {
+        self.places(HERE, blob).wanted().collect()
     }
 
     fn places(&self, home: GroupId, blob: BlobId) -> Places {
@@ -291,7 +312,7 @@ impl World {
             let group = self
                 .status(node.home)
                 .policy
-                .filter(|policy| policy.unscanned.is_none())
+                .filter(|policy| policy.unscanned.is_none() && !self.only.contains(&file))
                 .unwrap_or_default();
             for BlobRange {
                 blob: BlobRef { id: blob, .. },
@@ -343,6 +364,7 @@ impl World {
 enum Step {
     Set(u16, BTreeSet<u16>),
     SetFile(usize, BTreeSet<u16>),
+    SetFileOnly(usize, BTreeSet<u16>),
     Lose(usize, u16),
     Write(usize, u16, (u64, u64)),
     Share(usize, usize, u64),
@@ -362,6 +384,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (group(), prop::collection::btree_set(region(), 0..3)).prop_map(|(group, all)| Step::Set(group, all)),
         2 => (file(), prop::collection::btree_set(region(), 0..3)).prop_map(|(file, all)| Step::SetFile(file, all)),
+        2 => (file(), prop::collection::btree_set(region(), 0..2)).prop_map(|(file, all)| Step::SetFileOnly(file, all)),
         2 => (file(), region()).prop_map(|(file, region)| Step::Lose(file, region)),
         6 => (file(), region(), range()).prop_map(|(file, origin, range)| Step::Write(file, origin, range)),
         2 => (file(), file(), 0..300_u64).prop_map(|(from, to, offset)| Step::Share(from, to, offset)),
@@ -386,6 +409,7 @@ proptest! {
             match step {
                 Step::Set(group, regions) => world.set(GroupId(group), &Vec::from_iter(regions)),
                 Step::SetFile(file, regions) => world.set_file(file, &Vec::from_iter(regions)),
+                Step::SetFileOnly(file, regions) => world.set_file_only(file, &Vec::from_iter(regions)),
                 Step::Lose(file, region) => {
                     if let Some(range) = world.ranges(file).pop() {
                         world.lose(region, range.blob.id);
@@ -880,6 +904,7 @@ fn blob_from_before_its_regions_new_bucket_is_refused() {
     let policy = InodePolicy {
         regions: vec![0, 1],
         sync: 1,
+        skips_volume: false,
     };
     let node = world.files[0];
     let protection = FsOp::SetInodeData { node, policy, from: 0 };
@@ -910,4 +935,72 @@ fn copy_counts_only_if_its_report_names_the_new_bucket() {
         world.cluster.submit(S, &op).unwrap();
         assert_eq!(world.places(HERE, blob).stored.contains(&EAST.target), counts);
     }
+}
+
+#[test]
+fn file_that_leaves_the_volume_out_gets_none_of_its_copies() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    let old = world.write(0, 0, (0, 100));
+    world.set_file_only(0, &[2]);
+    let new = world.write(0, 0, (100, 100));
+    let beside = world.write(1, 0, (0, 100));
+    world.settle();
+    assert_eq!([world.wanted(old), world.wanted(new)], [[0, 2].into(), [0, 2].into()]);
+    assert_eq!(world.wanted(beside), [0, 1].into());
+
+    world.set_file(0, &[]);
+    assert_eq!(world.wanted(old), [0, 1].into());
+}
+
+#[test]
+fn shared_blob_follows_the_volume_while_one_of_its_files_does() {
+    let mut world = World::new();
+    world.set_file_only(0, &[]);
+    let blob = world.write(0, 0, (0, 100));
+    let source = world.ranges(0).pop().unwrap();
+    let shared = Change::Blob {
+        offset: 0,
+        len: 10,
+        source,
+        fresh: false,
+    };
+    world.change(1, shared);
+
+    world.set(HERE, &[1]);
+    world.settle();
+    assert_eq!(world.wanted(blob), [0, 1].into());
+}
+
+#[test]
+fn pinned_copies_outlast_the_policy_of_their_group() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    let blobs = Vec::from_iter((0..10).map(|number| world.write(0, 0, (number * 100, 100))));
+    world.settle();
+    world.set_file_only(0, &[1]);
+
+    let pin = |expected: &[u16], from| FsOp::Policy {
+        home: HERE,
+        change: PolicyChange::Pin {
+            expected: expected.to_vec(),
+            skips_volume: true,
+            from,
+        },
+    };
+    assert_eq!(
+        world.cluster.submit(S, &pin(&[2], None)),
+        Err(OpError::Errno(Errno::Exists))
+    );
+    let mut from = None;
+    let mut pages = 1;
+    while let Done::NextBlob(next @ Some(_)) = world.cluster.submit(S, &pin(&[1], from)).unwrap() {
+        from = next;
+        pages += 1;
+    }
+    assert!(pages > 1);
+
+    world.set(HERE, &[2]);
+    world.settle();
+    assert!(blobs.iter().all(|blob| world.wanted(*blob) == [0, 1].into()));
 }

@@ -527,6 +527,7 @@ fn with_past_blob_kept_in(regions: &[u16]) -> (Cluster, BlobId) {
     let policy = metadata::wire::copies::InodePolicy {
         regions: regions.into(),
         sync: 0,
+        skips_volume: false,
     };
     cluster
         .submit(

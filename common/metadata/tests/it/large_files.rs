@@ -131,6 +131,7 @@ fn new_policy_reaches_the_extents_that_went_ahead() {
     let policy = InodePolicy {
         regions: vec![0, 1],
         sync: 0,
+        skips_volume: false,
     };
     cluster
         .submit(

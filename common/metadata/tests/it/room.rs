@@ -105,6 +105,7 @@ fn set_policy(cluster: &mut Cluster, node: NodeRef, regions: &[u16]) {
     let policy = InodePolicy {
         regions: regions.into(),
         sync: 0,
+        skips_volume: false,
     };
     cluster
         .submit(S, &FsOp::SetInodeData { node, policy, from: 0 })

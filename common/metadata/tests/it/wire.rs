@@ -328,6 +328,7 @@ fn ops() -> Vec<FsOp> {
             policy: InodePolicy {
                 regions: vec![1, 300],
                 sync: 1,
+                skips_volume: false,
             },
             from: 400,
         },
@@ -1306,6 +1307,7 @@ fn registry_formats() -> Vec<Bytes> {
         policy: InodePolicy {
             regions: vec![0, 1],
             sync: 1,
+            skips_volume: false,
         },
         survival,
         groups: [GroupId(3)].into(),
@@ -1467,6 +1469,26 @@ fn news_formats() -> Vec<u8> {
         number: 3,
     };
     postcard::to_vec(&(unregistered, force, Operated::Heard)).unwrap()
+}
+
+fn volume_policy_formats() -> Vec<u8> {
+    let only = InodePolicy {
+        regions: vec![1, 2],
+        sync: 1,
+        skips_volume: true,
+    };
+    let blob = Some(BlobId::new(1, 2, 3));
+    let pin = metadata::wire::copies::PolicyChange::Pin {
+        expected: vec![2],
+        skips_volume: true,
+        from: blob,
+    };
+    let copies = metadata::rows::copies::BlobCopies {
+        regions: Vec::new(),
+        skips_volume: true,
+    };
+    let marker = metadata::wire::registry::Record::Unification;
+    postcard::to_vec(&(only, pin, Done::NextBlob(blob), copies, marker.subject(), marker)).unwrap()
 }
 
 fn blob_check_formats() -> Vec<u8> {
@@ -1868,6 +1890,7 @@ fn golden() -> String {
     writeln!(text, "histories {}", hex(&history_formats())).unwrap();
     writeln!(text, "news {}", hex(&news_formats())).unwrap();
     writeln!(text, "blob check {}", hex(&blob_check_formats())).unwrap();
+    writeln!(text, "volume policy {}", hex(&volume_policy_formats())).unwrap();
     text
 }
 

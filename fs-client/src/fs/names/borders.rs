@@ -112,6 +112,7 @@ mod tests {
                     &InodePolicy {
                         regions: vec![0, 1],
                         sync: 1,
+                        skips_volume: false,
                     },
                 )
                 .await

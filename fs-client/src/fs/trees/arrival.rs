@@ -1,12 +1,9 @@
 //! Admission: what a rename or a link brings into a tree gets the tree's protection before the call returns.
 //!
 //! A *data policy* names the regions that keep copies of a file's blobs. A new inode takes its directory's policy, but
-//! an inode that arrives from elsewhere has its old one. So before it sends the update, the mount adds two policies to
-//! the inode and to all below it:
-//!
-//! 1. The new directory's own policy. If that has `sync`, the mount also makes the copies that a writer waits for.
-//! 2. The policy of the new directory's group, if the inode is a *guest*: one that stays in another group, where that
-//!    policy does not reach it.
+//! an inode that arrives from elsewhere has its old one. So before it sends the update, the mount adds the new directory's
+//! policy to the inode and to all below it. If that has `sync`, the mount also makes the copies that a writer waits for.
+//! The module `only` deals with directories that leave the volume's regions out.
 //!
 //! A tenant may set no policy. Where one is lacking, its call fails with `EXDEV`, so that the program copies instead.
 //!
@@ -21,9 +18,8 @@ use std::time::Duration;
 use datastore::Region;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use metadata::wire::copies::{InodePolicy, Uncovered};
-use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::registry::{GroupIntent, Intent, IntentState, Record, Subject};
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::registry::{Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
@@ -61,20 +57,11 @@ impl<'a> Trees<'a> {
 
             let admitted = async {
                 self.check_surviving_trees(node, to).await?;
-                let mut is_registered = self.adopt_directory_policy(node, from, to, replaced).await?;
-                let is_guest = self.becomes_guest(node, from, to).await?;
-                if is_guest {
-                    self.check_replaceable(node, replaced).await?;
-                    is_registered &= self.adopt_group_policy(node, to.home).await?;
+                if !self.adopt_directory_policy(node, from, to, replaced).await? {
+                    self.record_uncovered(node, to).await?;
                 }
-
-                if !is_registered {
-                    let entry = Uncovered {
-                        node,
-                        parent: to,
-                        is_guest,
-                    };
-                    self.record_unregistered(entry).await?;
+                if let Some(from) = from {
+                    self.leave_volume_out(node, from, to, replaced).await?;
                 }
                 Ok(())
             };
@@ -84,19 +71,6 @@ impl<'a> Trees<'a> {
                 admitted => admitted,
             }
         })
-    }
-
-    /// Whether the inode is sure to become a guest, that is to stay outside the group of its new directory. A large
-    /// file stays outside too, but that is known only after the rename.
-    async fn becomes_guest(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) -> Result<bool> {
-        if node.home == to.home || from.is_some_and(|from| from.home == to.home) {
-            return Ok(false);
-        }
-
-        let attr = self.fs.attrs().attr(node).await?;
-        // The label is the number of the inode's subvolume. Only a subvolume's root may enter another subvolume.
-        let may_enter = attr.label() == self.fs.attrs().attr(to).await?.label() || attr.is_subvolume_root();
-        Ok(may_enter && (node.kind == FileKind::Directory || from.is_none() || attr.nlink > 1))
     }
 
     /// Whether two directories are known to be under different intents.
@@ -164,7 +138,7 @@ impl<'a> Trees<'a> {
 
     /// Fails as the rename would if `node` cannot replace `replaced`. The contents must not be copied to other regions
     /// for a rename that is bound to fail.
-    async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
+    pub(super) async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
         let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else {
             return Ok(());
         };
@@ -357,87 +331,5 @@ impl<'a> Trees<'a> {
                 return Ok(());
             }
         }
-    }
-
-    /// The regions of a group's policy.
-    pub async fn group_policy(self, group: GroupId) -> Result<Vec<u16>> {
-        let Ok(ReadAnswer::Copies(status)) = self.fs.volume.read(group, ReadOp::Copies).await? else {
-            return Err(Errno::EIO.into());
-        };
-        Ok(status.policy.unwrap_or_default().regions)
-    }
-
-    /// Records a group's policy in the registry, and adds `guests`: the other groups that hold inodes below its
-    /// directories. Fails with `ETIMEDOUT` if the global group does not answer promptly.
-    pub async fn note_group_policy(self, group: GroupId, regions: &[u16], guests: &BTreeSet<GroupId>) -> Result<()> {
-        self.note_group(group, |old| GroupIntent {
-            regions: regions.to_vec(),
-            guests: &old.guests | guests,
-            ..old.clone()
-        })
-        .await
-    }
-
-    /// Changes a group's record in the registry by compare-and-swap. Fails with `ETIMEDOUT` if the global group does
-    /// not answer promptly.
-    pub async fn note_group(self, group: GroupId, change: impl Fn(&GroupIntent) -> GroupIntent) -> Result<()> {
-        let noting = async {
-            loop {
-                let registry = self.registry().await?;
-                let blank = GroupIntent {
-                    group,
-                    regions: Vec::new(),
-                    guests: BTreeSet::new(),
-                    groups_above: BTreeSet::new(),
-                };
-                let old = registry.group(group).unwrap_or(&blank);
-                let new = change(old);
-                if new == *old
-                    || self
-                        .record(Record::Group(new), Some(registry.version_of(Subject::Group(group))))
-                        .await?
-                {
-                    return Ok(());
-                }
-            }
-        };
-        tokio::time::timeout(REGISTRY_PATIENCE, noting)
-            .await
-            .unwrap_or(Err(Errno::ETIMEDOUT.into()))
-    }
-
-    /// Adds the regions of the policy of `group` to the own policies of `top` and all below it. `group` is that of the
-    /// tree's new directory, and its policy does not reach inodes that live in other groups. Returns false if the
-    /// registry has not taken their groups in time.
-    pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(async move {
-            if top.home == group || !(Walk::CONTENTS.wants)(top.kind) {
-                return Ok(true);
-            }
-            let wanted = InodePolicy {
-                regions: self.group_policy(group).await?,
-                sync: 0,
-            };
-            if !wanted.regions.is_empty()
-                && !(InodePolicy {
-                    regions: self.group_policy(top.home).await?,
-                    sync: 0,
-                })
-                .covers(&wanted)
-            {
-                // A tenant may set no policy, so it has to copy.
-                if self.fs.tenancy.is_some() {
-                    let is_covered = self.fs.writes().inode_policy(top).await?.covers(&wanted);
-                    return if is_covered { Ok(true) } else { Err(Errno::EXDEV.into()) };
-                }
-
-                let guests = self.extend_policies(top, &wanted).await?;
-                if let Err(error) = self.note_group_policy(group, &wanted.regions, &guests).await {
-                    tracing::warn!(%group, %error, "the registry does not know yet of a tree that has entered this group's directory; see `globalfs doctor`");
-                    return Ok(false);
-                }
-            }
-            Ok(true)
-        })
     }
 }

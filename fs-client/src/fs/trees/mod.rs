@@ -3,9 +3,11 @@
 //! * `walk` visits all inodes of a tree.
 //! * `registry` reads and writes the *intents*, which record the protection that was asked for trees.
 //! * `arrival` gives a tree's data policy to an inode before a rename or a link brings it in.
+//! * `only` does the same for directories that leave the volume's regions out.
 //! * `uncovered` repairs the inodes that have entered without that policy.
 
 mod arrival;
+mod only;
 mod registry;
 mod uncovered;
 mod walk;
@@ -65,7 +67,7 @@ impl Trees<'_> {
     pub async fn settings(self, dir: &Attr, parent: &Attr) -> FsResult<Vec<Setting>> {
         let writes = self.fs.writes();
         let policy = writes.inode_policy(dir.node()).await?;
-        let has_intent = !policy.regions.is_empty()
+        let has_intent = !policy.is_empty()
             && self
                 .registry()
                 .await

@@ -42,14 +42,10 @@ impl<'a> Trees<'a> {
             .iter()
             .find(|dir| dir.ino == to.ino)
             .is_none_or(Attr::waits_for_copies);
-        // Only now is it known whether a renamed file has moved to its directory's group, or is a guest that stays out.
-        let is_guest =
-            node.kind == FileKind::File && node.home != to.home && from.is_some_and(|from| from.home != to.home);
-        let entry = Uncovered {
-            node,
-            parent: to,
-            is_guest,
-        };
+        let entry = uncovered(node, to);
+        // Most directories have no policy, and their renames must need no further request.
+        let has_no_policy = |dir: NodeRef| directories.iter().any(|attr| attr.ino == dir.ino && attr.xattrs == 0);
+        let may_cross_only = from.is_some_and(|from| !(has_no_policy(from) && has_no_policy(to)));
 
         Box::pin(async move {
             let is_tool = self.fs.blobs.is_none();
@@ -59,14 +55,14 @@ impl<'a> Trees<'a> {
 
             let repairing = async {
                 if may_wait && Safeguard::LatePolicies.is_on() && self.lacks_policy(&entry).await? {
-                    return self.repair(entry).await;
+                    self.repair(entry).await?;
                 }
-                // Nothing waits for a group's policy, so the call need not fail for that.
-                if is_guest
-                    && self.fs.tenancy.is_none()
-                    && let Err(error) = self.repair_guest(entry).await
+                // Nothing waits for the volume's policy, and the steward makes up for a failure.
+                if may_cross_only
+                    && let Some(from) = from
+                    && let Err(error) = self.conclude_crossing(node, from, to).await
                 {
-                    tracing::warn!(ino = node.ino.0, %error, "a renamed file lacks the copies of its new place; see `globalfs doctor`");
+                    tracing::warn!(ino = node.ino.0, %error, "a renamed file may lack the policy of its new place; see `globalfs doctor`");
                 }
                 Ok(())
             };
@@ -85,7 +81,7 @@ impl<'a> Trees<'a> {
 
     /// Gives an uncovered inode its policies, and then removes the group's record of it. A tenant only waits for the
     /// policy, and then makes a file's copies.
-    async fn repair(self, entry: Uncovered) -> Result<()> {
+    pub(super) async fn repair(self, entry: Uncovered) -> Result<()> {
         if self.fs.tenancy.is_none() {
             let is_complete = self.cover(&entry).await?.is_ok();
             return if is_complete {
@@ -109,20 +105,11 @@ impl<'a> Trees<'a> {
         }
     }
 
-    /// Repairs a file that has stayed outside its directory's group, if that group has a policy.
-    async fn repair_guest(self, entry: Uncovered) -> Result<()> {
-        if self.group_policy(entry.parent.home).await?.is_empty() {
-            Ok(())
-        } else {
-            self.repair(entry).await
-        }
-    }
-
     /// Gives an inode, with all below it, the policies that its directory has now.
     ///
     /// An inner error means that the policies are set, but the registry has not learned of the inodes' groups. The
     /// inode must then stay recorded as uncovered, because the judge of promises would not look at those groups.
-    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<Result<()>> {
+    async fn cover(self, &Uncovered { node, parent, .. }: &Uncovered) -> Result<Result<()>> {
         let wanted = self.fs.writes().inode_policy(parent).await?;
         let mut registered = Ok(());
         if !wanted.regions.is_empty() {
@@ -131,28 +118,28 @@ impl<'a> Trees<'a> {
             registered = noted.unwrap_or(Err(Errno::ETIMEDOUT.into()));
         }
 
-        if is_guest && !self.adopt_group_policy(node, parent.home).await? {
-            registered = Err(Errno::ETIMEDOUT.into());
+        if !wanted.skips_volume {
+            self.include_volume(node).await?;
         }
         Ok(registered)
     }
 
-    /// Has the directory's group record an inode that has its policies, but whose groups the registry lacks. The judge
-    /// would not look at those groups.
-    pub(super) async fn record_unregistered(self, entry: Uncovered) -> Result<()> {
-        let home = entry.parent.home;
+    /// Has the group of `parent` record an inode there as uncovered, for a reason that the group cannot see. One is that
+    /// the registry lacks the inode's groups, at which the judge would then not look.
+    pub(super) async fn record_uncovered(self, node: NodeRef, parent: NodeRef) -> Result<()> {
+        let home = parent.home;
         // Until an upgrade is finished, only the steward's next audit makes up for it.
         if self.fs.volume.level(home) < UNREGISTERED_LEVEL || !Safeguard::Unregistered.is_on() {
             return Ok(());
         }
-        let change = PolicyChange::Unregistered(entry);
+        let change = PolicyChange::Unregistered(uncovered(node, parent));
         let outcome = self.fs.volume.update(FsOp::Policy { home, change }).await?;
         outcome.map_err(|_| Errno::EIO)?;
         Ok(())
     }
 
     /// Removes these entries from the uncovered inodes that the group `home` has recorded.
-    async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
+    pub(super) async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
         let change = PolicyChange::Covered(entries);
         let outcome = self.fs.volume.update(FsOp::Policy { home, change }).await?;
         outcome.map_err(|_| Errno::EIO)?;
@@ -183,6 +170,14 @@ impl<'a> Trees<'a> {
                 results.into_iter().try_for_each(|result| result.map(drop))?;
             }
         })
+    }
+}
+
+pub(super) fn uncovered(node: NodeRef, parent: NodeRef) -> Uncovered {
+    Uncovered {
+        node,
+        parent,
+        is_guest: false,
     }
 }
 

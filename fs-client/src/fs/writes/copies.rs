@@ -132,7 +132,7 @@ impl Writes<'_> {
         self.fallback_of(move |fs| parent.unwrap_or_else(|| fs.node(ino)))
     }
 
-    /// As `fallback`, by the policies of the inode that `find` returns and of its group. `find` is called only when the
+    /// As `fallback`, by the policies of the inode that `find` returns and of the volume. `find` is called only when the
     /// bucket has failed.
     pub(super) fn fallback_of(self, find: impl Fn(&Fs) -> NodeRef + Copy + Send + Sync + 'static) -> Fallback {
         let this = Arc::downgrade(self.fs);
@@ -141,8 +141,14 @@ impl Writes<'_> {
             Box::pin(async move {
                 let Some(fs) = this.upgrade() else { return Vec::new() };
                 let node = find(&fs);
-                let mut regions = fs.writes().inode_policy(node).await.unwrap_or_default().regions;
-                if let Ok(Ok(ReadAnswer::Copies(status))) = fs.volume.read(node.home, ReadOp::Copies).await {
+                // Without its policy, it is not known whether the volume's regions may have the file.
+                let Ok(own) = fs.writes().inode_policy(node).await else {
+                    return Vec::new();
+                };
+                let mut regions = own.regions;
+                if !own.skips_volume
+                    && let Ok(Ok(ReadAnswer::Copies(status))) = fs.volume.read(node.home, ReadOp::Copies).await
+                {
                     regions.extend(status.policy.unwrap_or_default().regions);
                 }
                 let suspensions = fs.writes().state.suspensions.read().clone();

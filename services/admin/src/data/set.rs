@@ -1,11 +1,10 @@
-//! Sets the policy of whole groups, or of a tree's inodes.
+//! Sets the policy of the volume, or of a tree.
 //!
-//! A data *policy* names the regions that keep a copy of each blob. A group has a policy, and an inode may add its own.
-//! Only an inode's policy has `sync`, the number of other regions for which `close` and `fsync` wait.
+//! A data *policy* names the regions that keep a copy of each blob. The volume has one, of which each group keeps a copy.
+//! An inode may add regions, or leave the volume's out. Only an inode's policy has `sync`, the number of other regions for
+//! which `close` and `fsync` wait.
 //!
-//! A path *stands for whole groups* (`is_whole`) if it is the root, or the top of a tree that is placed on a group.
-//! Then the groups' policies change. For any other path, the policy of each inode at and below it changes. A *unit* is
-//! a directory that a *rule* of `place auto` has placed in its creator's region.
+//! The root stands for the volume. For any other path, the policy of each inode at and below it changes.
 //!
 //! Inodes change one by one, so the command can be interrupted halfway. The policy that was asked for a tree is
 //! therefore also stored in the group `global`, as the tree's *intent*, and the nodes finish applying it. The
@@ -15,30 +14,29 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::config::{Cluster, Group, Region};
+use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Loss;
 use cluster::progress::Progress;
+use cluster::text::plain;
 use fs_client::connect::members::Members;
-use fs_client::fs::Located;
 use fs_client::{Client, Errno, Error, connect};
 use health::names::region_names;
+use health::policies::group_of_contents;
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::CommandKind;
-use metadata::wire::types::{Attr, FileKind, NodeRef};
+use metadata::wire::types::{Attr, FileKind, InodeId};
 use multicast::ids::GroupId;
 
-use super::{GroupPolicy, copies, group_regions, replace_policy, stored_regions};
+use super::{GroupPolicy, replace_policy, stored_regions};
 use crate::follow;
 use crate::operator::Operator;
 use crate::promises::{Enforcer, shown};
 use crate::rules;
 use crate::unfinished::Unfinished;
 
-/// Other trees of a group are looked for down to this level, as in `place list`, or to that of the path.
-const TREES_DEPTH: usize = 2;
-/// The search crosses other groups, which may be down.
-const TREES_TIMEOUT: Duration = Duration::from_secs(5);
+/// The search for a rule's directory crosses other groups, which may be down.
+const RULE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A change starts over when another command has changed the same tree.
 const ATTEMPTS_MAX: u32 = 8;
 
@@ -47,8 +45,15 @@ type Regions = BTreeSet<u16>;
 
 /// The effect of a plan on a policy.
 enum Change {
-    Replace { regions: Regions, sync: u8 },
-    Edit { add: Regions, remove: Regions },
+    Replace {
+        regions: Regions,
+        sync: u8,
+        skips_volume: bool,
+    },
+    Edit {
+        add: Regions,
+        remove: Regions,
+    },
 }
 
 /// The settings that a change has dropped from policies.
@@ -71,6 +76,7 @@ impl Change {
             return Ok(Change::Replace {
                 regions: numbers(plan.regions)?,
                 sync: plan.sync,
+                skips_volume: plan.skips_volume,
             });
         }
         if let Some(both) = plan.add.iter().find(|name| plan.remove.contains(name)) {
@@ -105,26 +111,25 @@ impl Change {
         }
     }
 
-    /// An inode's own policy after this change. Where the path stands for whole groups, inodes need a policy only to
-    /// hold `sync`. Any other policy of theirs would stay in force after the group's has changed again.
-    fn inode_policy_after(&self, old: &InodePolicy, is_whole: bool) -> InodePolicy {
+    /// An inode's own policy after this change. If the change is the volume's, inodes need a policy only to hold `sync`.
+    /// Any other policy of theirs would stay in force after the volume's has changed again.
+    fn inode_policy_after(&self, old: &InodePolicy, is_volume: bool) -> InodePolicy {
         let regions = self.regions_after(&old.regions);
-        match self {
-            Change::Replace { sync: 0, .. } if is_whole => InodePolicy::default(),
-            Change::Replace { sync, .. } => InodePolicy { regions, sync: *sync },
-            Change::Edit { remove, .. } if is_whole && old.sync == 0 => InodePolicy {
-                regions: old
-                    .regions
-                    .iter()
-                    .copied()
-                    .filter(|one| !remove.contains(one))
-                    .collect(),
-                sync: 0,
+        match *self {
+            Change::Replace { sync: 0, .. } if is_volume => InodePolicy::default(),
+            Change::Replace { sync, skips_volume, .. } => InodePolicy {
+                regions,
+                sync,
+                skips_volume,
             },
+            Change::Edit { ref remove, .. } if is_volume && old.sync == 0 => {
+                old.filtered(|region| !remove.contains(&region))
+            }
             // No write could wait for more regions than are left.
             Change::Edit { .. } => InodePolicy {
                 sync: old.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)),
                 regions,
+                skips_volume: old.skips_volume,
             },
         }
     }
@@ -149,7 +154,9 @@ pub struct Plan<'a> {
     pub remove: &'a [String],
     /// With `regions`: the number of other regions for which `close` and `fsync` wait.
     pub sync: u8,
-    /// Change only the inodes at and below the path, even if it could stand for whole groups.
+    /// With `regions`: the volume's regions are left out.
+    pub skips_volume: bool,
+    /// Change the inodes at and below the path, even if that is the root.
     pub is_tree: bool,
     /// Check that the buckets work.
     pub checks_buckets: bool,
@@ -157,10 +164,14 @@ pub struct Plan<'a> {
 
 /// The policies after a change.
 pub struct Report {
-    /// The groups that the path stands for, if any.
+    /// If the volume's policy was changed: each group's copy of it.
     pub groups: Vec<GroupPolicy>,
-    /// The other placed directories of the one group that the path stands for. `None` if they could not be listed.
-    pub other_trees: Option<Vec<String>>,
+    /// If the volume's policy was changed: the trees that leave its regions out.
+    pub only_trees: Vec<String>,
+    /// If a tree's policy was changed: the further regions in which the volume's policy keeps the tree.
+    pub kept_by_volume: Vec<String>,
+    /// The path's own policy leaves the volume's regions out.
+    pub skips_volume: bool,
     /// The number of inodes whose own policy was set.
     pub inodes: u64,
     /// The regions of the path's own policy.
@@ -176,29 +187,9 @@ pub struct Report {
     /// A writer's own bucket does not count towards `sync`. If `sync` needs all of the policy's buckets, writers in the
     /// policy's regions therefore wait for one fewer; this is that number.
     pub others_waited_for: Option<usize>,
-    /// The regions that were to be removed from the policies of inodes.
-    removed: Regions,
-    /// The group of new contents at the path.
-    home: GroupId,
 }
 
-impl Report {
-    /// The removed regions to which the policy of the path's group still copies, if there are any.
-    pub async fn still_copied(&self, client: &Client, cluster: &Cluster) -> Result<Option<GroupPolicy>> {
-        let group = cluster.groups.iter().find(|group| group.id == self.home);
-        let Some(group) = group.filter(|_| !self.removed.is_empty()) else {
-            return Ok(None);
-        };
-        let mut kept = copies(client, group).await?.policy.unwrap_or_default().regions;
-        kept.retain(|region| self.removed.contains(region));
-        Ok((!kept.is_empty()).then(|| GroupPolicy {
-            group: group.name.clone(),
-            regions: region_names(cluster, &kept),
-        }))
-    }
-}
-
-/// Changes the policy of the groups that the path stands for, or else of every inode at and below it.
+/// Changes the volume's policy if the path is the root, or else that of every inode at and below the path.
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
     let path = plan.path;
     let change = Change::of(cluster, plan)?;
@@ -215,23 +206,25 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         true => cluster.clone().with_topology(&connect::topology::fetch(client).await?),
         false => cluster.clone(),
     };
-    let groups = if plan.is_tree {
-        Vec::new()
-    } else {
-        whole_groups(client, cluster, path, &attr).await?
-    };
-    let is_whole = !groups.is_empty();
-    let old = client.policy(path).await.map_err(of_path)?;
-    let new = change.inode_policy_after(&old, is_whole);
+    let is_volume = attr.ino == InodeId::ROOT && !plan.is_tree;
     let enforcer = &Enforcer {
         client,
         cluster,
         progress,
     };
+    if plan.skips_volume {
+        if attr.ino == InodeId::ROOT {
+            let problem = "--only leaves out the regions of the volume's policy, which is the root's: use --regions to replace them";
+            return Err(Failure::new(ErrorKind::InvalidInput, problem));
+        }
+        enforcer.await_unification().await?;
+    }
+    let old = client.policy(path).await.map_err(of_path)?;
+    let new = change.inode_policy_after(&old, is_volume);
     let intent = enforcer.begin_change(path).await?.intent();
 
-    // For whole groups, the inodes are visited only if they have policies of their own, or are to get some.
-    let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
+    // For the volume, the inodes are visited only if they have policies of their own, or are to get some.
+    let walks = !is_volume || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
 
     // An edit keeps the path's `sync`, and is refused if it leaves too few buckets for that.
     let sync = if matches!(change, Change::Edit { .. }) {
@@ -247,34 +240,50 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let buckets = count_buckets(cluster, &regions, sync)?;
 
     if sync > 0 {
-        let tree_groups = groups
-            .iter()
-            .map(|group| group.id)
-            .chain([attr.home, attr.placement])
-            .collect();
+        let mut tree_groups = vec![attr.home, attr.placement];
+        if is_volume {
+            tree_groups.extend(cluster.groups.iter().map(|group| group.id));
+        }
         prepare_sync(enforcer, plan, &change, regions, tree_groups).await?;
     } else {
         check_targets(cluster, plan, &change).await?;
     }
 
-    let other_trees = match groups[..] {
-        [group] => other_trees(client, path, group).await,
-        _ => Some(Vec::new()),
-    };
+    let mut kept_by_volume = Vec::new();
+    if !is_volume {
+        kept_by_volume = volume_regions_beyond(client, &attr, &new).await?;
+    }
+    let is_leaving_volume = new.skips_volume && !old.skips_volume;
+    if is_leaving_volume && !kept_by_volume.is_empty() {
+        let subject = plain(path);
+        let regions = region_names(cluster, &kept_by_volume).join(", ");
+        let text = format!("this ends the volume's promise that the files of {subject} have copies in {regions}");
+        progress.announce(&Loss::of_promise(subject, text));
+    }
+    if new.skips_volume {
+        kept_by_volume.clear();
+    }
 
     // After an interruption, `doctor` reads from this record whether data still lack copies that were asked for.
     let command = unfinished(client, progress, plan, &attr).await;
-    command.record.borrow_mut().is_protecting = !change.targets().is_empty();
+    command.record.borrow_mut().is_protecting = !change.targets().is_empty() || (old.skips_volume && !new.skips_volume);
 
     // The nodes only add to policies. If that is all that the command does, they can finish it without a repetition.
-    let only_adds = !is_whole && plan.remove.is_empty() && new.covers(&old);
+    let only_adds = !is_volume
+        && plan.remove.is_empty()
+        && new.covers(&old)
+        && !plan.skips_volume
+        && new.skips_volume == old.skips_volume;
     command.record.borrow_mut().ends_with = only_adds.then_some(attr.ino);
 
     let mut dropped = Dropped::default();
     let setting = async {
-        let policies = set_groups(enforcer, path, &groups, &change, &mut dropped).await?;
+        let mut policies = Vec::new();
+        if is_volume {
+            policies = set_volume(enforcer, &change, &mut dropped).await?;
+        }
         let inodes = if walks {
-            set_tree(enforcer, None, path, &change, is_whole, &mut dropped).await?
+            set_tree(enforcer, path, &change, is_volume, &mut dropped).await?
         } else {
             0
         };
@@ -282,9 +291,19 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     };
     let (policies, inodes) = command.run(setting).await?;
 
+    let mut only_trees = Vec::new();
+    if is_volume {
+        let registry = client.registry().await.map_err(connect::client_failure)?;
+        let intents = registry.intents().filter(|intent| intent.policy.skips_volume);
+        only_trees.extend(intents.map(|intent| intent.path.clone()));
+        only_trees.sort();
+    }
+
     Ok(Report {
         groups: policies,
-        other_trees,
+        only_trees,
+        kept_by_volume: region_names(cluster, &kept_by_volume),
+        skips_volume: new.skips_volume,
         inodes,
         regions: region_names(cluster, &new.regions),
         sync: new.sync,
@@ -292,16 +311,19 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         dropped_sync: dropped.sync,
         adds_copies: !change.targets().is_empty(),
         others_waited_for: (sync > 0 && usize::from(sync) == buckets).then(|| buckets - 1),
-        removed: match change {
-            Change::Edit { remove, .. } if !is_whole => remove,
-            _ => Regions::new(),
-        },
-        home: if attr.kind == FileKind::Directory {
-            attr.placement
-        } else {
-            attr.home
-        },
     })
+}
+
+/// The regions of the volume's policy that a tree's own policy does not name.
+async fn volume_regions_beyond(client: &Client, top: &Attr, own: &InodePolicy) -> Result<Vec<u16>> {
+    // The tree's group is asked, because `global` may be down.
+    let status = client
+        .copies(group_of_contents(top))
+        .await
+        .map_err(connect::client_failure)?;
+    let mut regions = status.policy.unwrap_or_default().regions;
+    regions.retain(|region| !own.regions.contains(region));
+    Ok(regions)
 }
 
 /// Fails unless each region that is to get copies can take them.
@@ -360,8 +382,10 @@ async fn prepare_sync(
 
 /// Prepares the registry's record of this command, with the arguments that repeat it after an interruption.
 async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<'_>, top: &Attr) -> Unfinished<'a> {
+    let replacing = if plan.skips_volume { "--only" } else { "--regions" };
+    let clearing = if plan.skips_volume { "--only" } else { "--none" };
     let lists = [
-        ("--regions", plan.regions),
+        (replacing, plan.regions),
         ("--add", plan.add),
         ("--remove", plan.remove),
     ];
@@ -378,27 +402,21 @@ async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<
         .fold(command, |command, (name, list)| {
             command.option(!list.is_empty(), &[name, &list.join(",")])
         })
-        .option(lists.iter().all(|(_, list)| list.is_empty()), &["--none"])
+        .option(lists.iter().all(|(_, list)| list.is_empty()), &[clearing])
         .option(plan.sync > 0, &["--sync", &plan.sync.to_string()])
         .option(plan.is_tree, &["--tree"])
         .option(!plan.checks_buckets, &["--no-check"])
 }
 
-/// Changes the policies of whole groups.
-async fn set_groups(
-    enforcer: &Enforcer<'_>,
-    path: &str,
-    groups: &[&Group],
-    change: &Change,
-    dropped: &mut Dropped,
-) -> Result<Vec<GroupPolicy>> {
+/// Changes each group's copy of the volume's policy. That of `global` comes first, because the others follow it.
+async fn set_volume(enforcer: &Enforcer<'_>, change: &Change, dropped: &mut Dropped) -> Result<Vec<GroupPolicy>> {
     let Enforcer {
         client,
         cluster,
         progress,
     } = *enforcer;
     let mut policies = Vec::new();
-    while let Some(group) = groups.get(policies.len()) {
+    while let Some(group) = cluster.groups.get(policies.len()) {
         let stored = stored_regions(client, group).await?;
         let old = stored.clone().unwrap_or_default();
         let new = change.regions_after(&old);
@@ -410,17 +428,9 @@ async fn set_groups(
             progress.announce(&Loss::of_promise(subject, text));
         }
 
-        // Every group has the root's policy anyway.
-        if groups.len() < cluster.groups.len() {
-            cover_units(enforcer, path, group, &new, &lost).await?;
-        }
         if !replace_policy(client, group, stored, &new).await? {
             // Another command came first, so this group starts over.
             continue;
-        }
-        // *Guests* are inodes below the path whose home is another group, so this group's policy misses them.
-        if groups.len() < cluster.groups.len() && !change.targets().is_empty() {
-            enforcer.cover_guests(path, group.id, &old, &new).await?;
         }
         dropped.note(change, &old);
         policies.push(GroupPolicy {
@@ -431,85 +441,20 @@ async fn set_groups(
     Ok(policies)
 }
 
-/// Keeps units as well protected as their rule's directory while the policy of `group` changes.
-///
-/// Say that `/work` is in group `us`, and its unit `/work/a` in group `eu`. If `us` gets the regions `new`, the unit
-/// would lack them. If `eu` loses the regions `lost`, the unit would lose them too, even those that `/work` still has.
-/// In both cases, the inodes of the whole tree get the missing regions in their own policies. The second case is left
-/// out if `named`, the path that the command was given, lies in that tree: then the user has asked for the loss.
-async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &[u16], lost: &[u16]) -> Result {
-    let client = enforcer.client;
-    for rule in &enforcer.cluster.rules {
-        // By its inode, because it may be renamed at any time.
-        let found = client
-            .fs()
-            .trees()
-            .find(rule.directory, "/")
-            .await
-            .map_err(connect::client_failure)?;
-        let Some(Located { attr, path, .. }) = found else {
-            continue;
-        };
-        let placement = attr.placement;
-
-        if placement == group.id {
-            add_to_tree(enforcer, attr.node(), &path, new).await?;
-        } else if rule.groups.values().any(|id| *id == group.id) && !Path::new(named).starts_with(&path) {
-            let mut regions = group_regions(client, placement).await?;
-            regions.retain(|region| lost.contains(region));
-            add_to_tree(enforcer, attr.node(), &path, &regions).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Adds regions to the own policy of each inode at and below `top`, which was last seen at `path`.
-pub(crate) async fn add_to_tree(enforcer: &Enforcer<'_>, top: NodeRef, path: &str, regions: &[u16]) -> Result {
-    if regions.is_empty() {
-        return Ok(());
-    }
-    let change = Change::Edit {
-        add: regions.iter().copied().collect(),
-        remove: Regions::new(),
-    };
-    set_tree(enforcer, Some(top), path, &change, false, &mut Dropped::default())
-        .await
-        .map(drop)
-}
-
-/// Changes the own policy of each inode at and below `path`, and returns their number. With `pinned`, the tree is
-/// that of this inode, whatever its path has become.
+/// Changes the own policy of each inode at and below `path`, and returns their number.
 async fn set_tree(
     enforcer: &Enforcer<'_>,
-    pinned: Option<NodeRef>,
     path: &str,
     change: &Change,
-    is_whole: bool,
+    is_volume: bool,
     dropped: &mut Dropped,
 ) -> Result<u64> {
     let counter = enforcer.progress.count("files and directories");
     let mut attempts = 1;
     let (tree, set) = loop {
-        let tree = match pinned {
-            Some(node) => {
-                let found = enforcer
-                    .client
-                    .fs()
-                    .trees()
-                    .find(node, path)
-                    .await
-                    .map_err(connect::client_failure)?;
-                let Some(top) = found else { return Ok(0) };
-                enforcer
-                    .client
-                    .change_tree(top, enforcer)
-                    .await
-                    .map_err(connect::client_failure)?
-            }
-            None => enforcer.begin_change(path).await?,
-        };
+        let tree = enforcer.begin_change(path).await?;
         match tree
-            .set_policies(&|old| change.inode_policy_after(old, is_whole), shown(&counter))
+            .set_policies(&|old| change.inode_policy_after(old, is_volume), shown(&counter))
             .await
         {
             Err(Error::Posix(Errno::EBUSY)) if attempts < ATTEMPTS_MAX => attempts += 1,
@@ -532,42 +477,6 @@ async fn set_tree(
 
     // The change has rewritten the intents of this tree and of trees inside it. Verify each, and record it as applied.
     enforcer.settle_all(tree.rewritten()).await.map(|()| inodes)
-}
-
-/// The groups that a path stands for: all for the root, one for the top of a placed subtree that is no unit.
-async fn whole_groups<'a>(client: &Client, cluster: &'a Cluster, path: &str, attr: &Attr) -> Result<Vec<&'a Group>> {
-    let path = path.trim_end_matches('/');
-    let Some((parent, _)) = path.rsplit_once('/') else {
-        return Ok(cluster.groups.iter().collect());
-    };
-    let above = client
-        .stat(&format!("{parent}/"))
-        .await
-        .map_err(|error| connect::path_failure(parent, error))?;
-    let is_placed =
-        attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
-    let is_placed = is_placed && !rules::is_unit(client, cluster, path).await?;
-    Ok(cluster
-        .groups
-        .iter()
-        .filter(|group| is_placed && group.id == attr.placement)
-        .collect())
-}
-
-/// The directories outside `path` that are placed on a group.
-async fn other_trees(client: &Client, path: &str, group: &Group) -> Option<Vec<String>> {
-    let depth = path.split('/').filter(|name| !name.is_empty()).count();
-    if depth == 0 {
-        return Some(Vec::new());
-    }
-    let placed = tokio::time::timeout(TREES_TIMEOUT, client.placements(depth.max(TREES_DEPTH)))
-        .await
-        .ok()?
-        .ok()?;
-    let others = placed
-        .into_iter()
-        .filter(|one| one.placement == group.id && !Path::new(&one.path).starts_with(path));
-    Some(others.map(|one| one.path).collect())
 }
 
 /// Returns the number of distinct buckets of `regions`. Fails if `sync` needs more.
@@ -617,7 +526,7 @@ async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<
     let mut groups = Vec::new();
     for rule in &cluster.rules {
         // A rule elsewhere may be in a group that is down.
-        let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, rule)).await;
+        let found = tokio::time::timeout(RULE_TIMEOUT, rules::path_of(client, rule)).await;
         let Ok(Ok(Some(ruled))) = found else { continue };
         let below_rule = Path::new(path)
             .strip_prefix(&ruled)
@@ -637,6 +546,7 @@ mod tests {
         InodePolicy {
             regions: regions.to_vec(),
             sync,
+            skips_volume: false,
         }
     }
 
@@ -654,11 +564,12 @@ mod tests {
     }
 
     #[test]
-    fn inodes_of_whole_groups_get_a_policy_only_for_sync() {
+    fn change_of_the_volume_gives_inodes_a_policy_only_for_sync() {
         let replace = |sync| {
             Change::Replace {
                 regions: [0, 1].into(),
                 sync,
+                skips_volume: false,
             }
             .inode_policy_after(&policy(&[2], 1), true)
         };

@@ -27,7 +27,7 @@ use cluster::text::{counted, plain_path};
 use cluster::units::ByteSize;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
-use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
+use fs_client::{Attr, Bytes, Client, Errno, GroupId};
 use metadata::wire::history::Bookmark;
 use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::wire::outcome::OpError;
@@ -41,7 +41,7 @@ pub use self::checks::check_slash;
 use super::in_place::{self, Room};
 use super::past::Past;
 use super::replaced::{Replaced, STAGING_PREFIX, Site};
-use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_staging_dir};
+use super::tree_copy::{COPY, Confinement, Subvolumes, Totals, TreeCopy, make_staging_dir};
 use super::{of_group, snapshots, undo};
 use crate::subvolume::{self, remove_tree};
 use crate::tenant;
@@ -376,20 +376,12 @@ impl Job<'_> {
                 None => Subvolumes::AsInSource,
             };
             let staging_dir = make_staging_dir(client, dir, &self.staging_dir()).await?;
-            let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries")).along(self.way);
+            let tree = self.tree_copy(past).await?.along(self.way);
             tree.copy(source, staging_dir, subvolumes, replaced.top()).await?;
             Ok((staging_dir, tree.take_totals()))
         };
         let (staging_dir, totals) = built.await.map_err(|error| self.failure(error))?;
-        self.confirm_changes_of_group(replaced, &totals).await?;
-        // A directory that is restored, or that replaces one, brings its own placement. Any other copy must get the
-        // data policy of the group in which it appears.
-        let takes_group_policy = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
-        self.protect(
-            &[(staging_dir, takes_group_policy.then_some(staging_dir.home))],
-            &totals,
-        )
-        .await?;
+        self.protect(&[staging_dir], &totals).await?;
         self.check_lock().await?;
         let publish = |mode| {
             client
@@ -406,6 +398,19 @@ impl Job<'_> {
         published
             .map(|()| (totals, undo))
             .map_err(|errno| self.failure(errno.into()))
+    }
+
+    async fn tree_copy<'a>(&'a self, past: Past<'a>) -> fs_client::Result<TreeCopy<'a>> {
+        let confinement = Confinement {
+            registry: self.client.fs().trees().registry().await?,
+            is_restore: self.plan.source == self.plan.target,
+        };
+        Ok(TreeCopy::new(
+            past,
+            self.cluster,
+            confinement,
+            self.progress.count("entries"),
+        ))
     }
 
     /// Builds a copy in a staging directory inside each site, and then exchanges the sites' contents one site at a
@@ -425,10 +430,8 @@ impl Job<'_> {
                     "quotas at or below {target} are raised until this command, or its repetition, ends"
                 ));
             }
-            let (tree, mut copies) = (
-                TreeCopy::new(past, self.cluster, self.progress.count("entries")),
-                Vec::new(),
-            );
+            let tree = self.tree_copy(past).await?;
+            let mut copies = Vec::new();
             for site in sites {
                 copies.push(in_place::build(client, &tree, site, name).await?);
             }
@@ -446,10 +449,9 @@ impl Job<'_> {
             staging_dirs.extend(
                 self.lookup(site.dir.node(), name)
                     .await?
-                    .map(|staging_dir| (staging_dir.node(), Some(site.dir.placement))),
+                    .map(|staging_dir| staging_dir.node()),
             );
         }
-        self.confirm_changes_of_group(replaced, &totals).await?;
         self.protect(&staging_dirs, &totals).await?;
         self.check_lock().await?;
         let undo = self.keep_for_undo(replaced).await?;

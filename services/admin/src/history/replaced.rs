@@ -17,14 +17,12 @@ use cluster::config::Cluster;
 use cluster::progress::Loss;
 use cluster::text::escaped;
 use fs_client::fs::{Setting, Visit, Walk};
-use fs_client::{Attr, Bytes, Client, FileKind, GroupId, InodePolicy, Result};
+use fs_client::{Attr, Bytes, Client, FileKind, InodePolicy, Result};
 use metadata::wire::access::Access;
-use metadata::wire::types::InodeId;
+use metadata::wire::registry::Intent;
 
 use super::past::Past;
-use super::tree_copy::Successor;
 use crate::access::tenants_of;
-use crate::spread::surviving_group;
 
 /// Begins the name of a directory in which a copy is built. It is no part of any tree that is copied.
 pub(super) const STAGING_PREFIX: &str = ".globalfs-clone-";
@@ -65,6 +63,8 @@ pub(super) struct Spot<'a> {
     index: usize,
     /// The node at `index` is the path's own, not an ancestor's.
     is_exact: bool,
+    /// A copy here leaves the volume's regions out.
+    pub skips_volume: bool,
 }
 
 impl<'a> Spot<'a> {
@@ -77,6 +77,20 @@ impl<'a> Spot<'a> {
         Spot {
             index: found.copied().unwrap_or(self.index),
             is_exact: found.is_some(),
+            skips_volume: found.map_or(self.skips_volume, |index| self.tree.nodes[*index].policy.skips_volume),
+            ..self
+        }
+    }
+
+    /// The spot for the restored top of an intent. If nothing has taken its path, it leaves the volume's regions out if
+    /// the intent does.
+    pub(super) fn restoring(self, intent: &Intent) -> Spot<'a> {
+        let is_taken = self.is_exact && !self.tree.nodes.is_empty();
+        if is_taken {
+            return self;
+        }
+        Spot {
+            skips_volume: intent.policy.skips_volume,
             ..self
         }
     }
@@ -94,7 +108,8 @@ impl<'a> Spot<'a> {
         self.is_exact && self.tree.nodes.get(self.index).is_some_and(|node| node.stays)
     }
 
-    /// The policy of a copy here, which asks for no less than the present one and its source's.
+    /// The policy of a copy here, which asks for no less than the present one and its source's. Whether the volume's
+    /// regions apply depends only on the place.
     pub(super) fn policy_with(self, mut source: InodePolicy) -> InodePolicy {
         let policy = self
             .tree
@@ -106,6 +121,7 @@ impl<'a> Spot<'a> {
         source.regions.dedup();
         InodePolicy {
             sync: source.sync.max(policy.sync),
+            skips_volume: self.skips_volume,
             ..source
         }
     }
@@ -154,7 +170,7 @@ impl Replaced {
     fn add(&mut self, parent: Option<usize>, name: Bytes, attr: Attr, policy: InodePolicy) {
         if attr.kind != FileKind::Directory {
             (self.files, self.bytes) = (self.files + 1, self.bytes.saturating_add(attr.size));
-            if parent.is_some_and(|parent| policy.regions.is_empty() || policy == self.nodes[parent].policy) {
+            if parent.is_some_and(|parent| policy.is_empty() || policy == self.nodes[parent].policy) {
                 return;
             }
         }
@@ -172,10 +188,12 @@ impl Replaced {
     }
 
     pub(super) fn top(&self) -> Spot<'_> {
+        let policy = self.nodes.first().map_or(&self.inherited, |top| &top.policy);
         Spot {
             tree: self,
             index: 0,
             is_exact: true,
+            skips_volume: policy.skips_volume,
         }
     }
 
@@ -324,40 +342,6 @@ impl Replaced {
         losses
     }
 
-    /// One sentence for each subtree whose copy is placed on another group, and so loses its group's data policy. A
-    /// tree under `--survive` is not named, because its copy is moved into its group.
-    pub(super) fn changes_of_group(&self, successors: &[Successor], cluster: &Cluster) -> Vec<Loss> {
-        let new_placements: HashMap<InodeId, GroupId> = successors
-            .iter()
-            .filter_map(|successor| Some((successor.replaced?, successor.placement)))
-            .collect();
-
-        let mut sentences = Vec::new();
-        for node in &self.nodes {
-            let from = node.attr.placement;
-            let Some(&to) = new_placements.get(&node.attr.ino) else {
-                continue;
-            };
-            if from == to || surviving_group(cluster, &node.attr).is_some() {
-                continue;
-            }
-
-            let parent = node.parent.map(|parent| &self.nodes[parent].attr);
-            let is_named_above =
-                parent.is_some_and(|parent| parent.placement == from && new_placements.get(&parent.ino) == Some(&to));
-            if !is_named_above {
-                let path = self.path_of(node);
-                let text = format!(
-                    "{path} leaves group {} for group {}, and gets that group's data policy",
-                    cluster.group_name(from),
-                    cluster.group_name(to)
-                );
-                sentences.push(Loss::of_promise(path, text));
-            }
-        }
-        sentences
-    }
-
     /// One sentence for each directory that goes with settings, because the source has no directory at its path.
     pub(super) async fn lost_settings(&self, past: Past<'_>, source: &Attr, cluster: &Cluster) -> Result<Vec<Loss>> {
         let registry = past.client.registry().await?;
@@ -366,7 +350,7 @@ impl Replaced {
             let is_ruled = cluster.rules.iter().any(|rule| rule.directory.ino == node.attr.ino);
             let is_promised = registry
                 .intent(node.attr.ino)
-                .is_some_and(|intent| !intent.policy.regions.is_empty());
+                .is_some_and(|intent| !intent.policy.is_empty());
             let settings = [(is_promised, Setting::Intent), (is_ruled, Setting::Rule)];
             let names = Vec::from_iter(
                 settings

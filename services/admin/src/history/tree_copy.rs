@@ -10,6 +10,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use cluster::config::Cluster;
 use cluster::progress::Counter;
@@ -25,6 +26,7 @@ use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, Xattr
 use metadata::wire::outcome::{self, Fact, OpError};
 use metadata::wire::publish::{FinalAttributes, NewContent, Publish, Published};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::wire::registry::Registry;
 use metadata::wire::subvolume::{Label, Quota};
 use metadata::wire::types::{Content, Extent, InodeId, NodeRef, Tag};
 use multicast::levels::IMPORT_RECORDS_LEVEL;
@@ -47,6 +49,9 @@ pub(super) struct TreeCopy<'a> {
     client: &'a Client,
     cluster: &'a Cluster,
     past: Past<'a>,
+    confinement: Confinement,
+    /// Some tree leaves the volume's regions out.
+    has_only_trees: bool,
     counter: Counter,
     totals: RefCell<Totals>,
     /// The copies of the inodes with several names. No link crosses a subvolume's border.
@@ -59,6 +64,17 @@ pub(super) struct TreeCopy<'a> {
     way: &'a [Bytes],
     /// The source is one file, and not a tree.
     is_single_file: Cell<bool>,
+}
+
+/// What a copy must know of the trees that leave the volume's regions out.
+///
+/// A file requests its copies when it is created, by its directory's policy. So if there are such trees, each new
+/// directory makes its choice before it gets entries. Benches serve any place, and therefore leave the volume's regions
+/// out; their files get them back with their own policies.
+pub(super) struct Confinement {
+    pub registry: Arc<Registry>,
+    /// The source goes back to its own path, and its intents with it.
+    pub is_restore: bool,
 }
 
 /// What was copied.
@@ -81,8 +97,6 @@ pub(super) struct Totals {
 pub(super) struct Successor {
     pub copy: NodeRef,
     pub source: InodeId,
-    /// The group on which it is placed, as its source was.
-    pub placement: GroupId,
     /// The directory that has its path now.
     pub replaced: Option<InodeId>,
 }
@@ -110,6 +124,8 @@ struct Destination {
     staging_dir: NodeRef,
     subvolumes: Subvolumes,
     label: Label,
+    /// The files that are created in `dir` are known to leave the volume's regions out.
+    skips_volume: bool,
 }
 
 /// A directory of the source, its copy, and where that is going.
@@ -156,12 +172,14 @@ async fn create_with(client: &Client, parent: NodeRef, name: &Bytes, node: NewNo
 }
 
 impl<'a> TreeCopy<'a> {
-    pub(super) fn new(past: Past<'a>, cluster: &'a Cluster, counter: Counter) -> Self {
+    pub(super) fn new(past: Past<'a>, cluster: &'a Cluster, confinement: Confinement, counter: Counter) -> Self {
         let (totals, linked, benches, quotas) = Default::default();
         TreeCopy {
             client: past.client,
             cluster,
             past,
+            has_only_trees: confinement.registry.has_tree_that_skips_volume(),
+            confinement,
             counter,
             totals,
             linked,
@@ -203,6 +221,7 @@ impl<'a> TreeCopy<'a> {
             staging_dir,
             subvolumes,
             label,
+            skips_volume: false,
         };
         let top = ListEntry {
             cookie: 0,
@@ -239,7 +258,6 @@ impl<'a> TreeCopy<'a> {
         let successor = |dir: &Directory<'_>| Successor {
             copy: dir.copy.dir,
             source: dir.source.ino,
-            placement: dir.source.placement,
             replaced: dir.spot.directory().map(|old| old.ino),
         };
         self.totals
@@ -326,16 +344,23 @@ impl<'a> TreeCopy<'a> {
         &self,
         into: Destination,
         ListEntry { name, dirent, attr, .. }: ListEntry,
-        spot: Spot<'a>,
+        mut spot: Spot<'a>,
     ) -> Result<Option<Directory<'a>>> {
         let source = match attr {
             Some(attr) => *attr,
             None => self.past.attr(dirent).await?,
         };
         self.counter.advance(1);
+        if self.confinement.is_restore
+            && let Some(intent) = self.confinement.registry.intent(source.ino)
+        {
+            spot = spot.restoring(intent);
+        }
         if source.kind == FileKind::Directory {
             self.totals.borrow_mut().directories += 1;
-            let copy = self.copy_directory(&source, into, &name).await?;
+            let mut copy = self.copy_directory(&source, into, &name).await?;
+            self.choose_for_entries(copy.dir, spot.skips_volume).await?;
+            copy.skips_volume = spot.skips_volume;
             if source.has_records() {
                 self.mark_as_copy(&source, copy.dir).await?;
             }
@@ -358,8 +383,10 @@ impl<'a> TreeCopy<'a> {
             ..
         } = into;
 
-        // The usual case needs no bench: the file has one name, and its copy is born in the right group.
-        if source.nlink == 1 && placement == Some(source.home) {
+        // The usual case needs no bench: the file has one name, and its copy is born in the right group and gets no copies
+        // that it should not have.
+        let would_be_copied = spot.skips_volume && !into.skips_volume;
+        if source.nlink == 1 && placement == Some(source.home) && !would_be_copied {
             return self.copy_inode(&source, parent, &name, spot).await.map(|_| None);
         }
         // Create the copy in a bench, once for all its names: a link leaves an inode in its group, wherever the name
@@ -372,14 +399,8 @@ impl<'a> TreeCopy<'a> {
                 .entry((staging_dir, source.home))
                 .or_default()
                 .clone();
-            let (group, placed) = (
-                bench_name(staging_dir, source.home),
-                NewNode::Directory {
-                    placement: Some(source.home),
-                },
-            );
             let bench = *bench
-                .get_or_try_init(|| create(self.client, staging_dir, &group, placed))
+                .get_or_try_init(|| self.make_bench(staging_dir, source.home))
                 .await?;
             self.copy_inode(&source, bench, &source.ino.to_string().into(), spot)
                 .await
@@ -390,6 +411,27 @@ impl<'a> TreeCopy<'a> {
             .link(*linked.get_or_try_init(make).await?, parent, &name)
             .await?;
         Ok(None)
+    }
+
+    async fn make_bench(&self, staging_dir: NodeRef, group: GroupId) -> Result<NodeRef> {
+        let placed = NewNode::Directory { placement: Some(group) };
+        let bench = create(self.client, staging_dir, &bench_name(staging_dir, group), placed).await?;
+        self.choose_for_entries(bench, true).await?;
+        Ok(bench)
+    }
+
+    /// Sets whether the files that are created in a new directory leave the volume's regions out.
+    async fn choose_for_entries(&self, dir: NodeRef, skips_volume: bool) -> Result<()> {
+        if !self.has_only_trees {
+            return Ok(());
+        }
+        let writes = self.client.fs().writes();
+        let mut policy = writes.inode_policy(dir).await?;
+        if policy.skips_volume != skips_volume {
+            policy.skips_volume = skips_volume;
+            writes.set_inode_policy(dir, &policy).await?;
+        }
+        Ok(())
     }
 
     /// Tells later imports that the names which the copy of an imported directory lacks may have been removed.
@@ -427,6 +469,7 @@ impl<'a> TreeCopy<'a> {
             staging_dir: dir,
             subvolumes: Subvolumes::Never,
             label,
+            ..into
         })
     }
 
@@ -665,7 +708,9 @@ impl<'a> TreeCopy<'a> {
             .await?;
         }
         let policy = spot.policy_with(self.without_removed_regions(policy.map_err(|_| Errno::EIO)?));
-        if !policy.regions.is_empty() && matches!(node.kind, FileKind::File | FileKind::Directory) {
+        // Even an empty policy is set if the copy may have inherited one that leaves the volume's regions out.
+        let is_needed = !policy.is_empty() || self.has_only_trees;
+        if is_needed && matches!(node.kind, FileKind::File | FileKind::Directory) {
             self.totals.borrow_mut().has_sync |= policy.sync > 0;
             self.client.fs().writes().set_inode_policy(node, &policy).await?;
         }

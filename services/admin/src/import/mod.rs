@@ -156,13 +156,15 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
     let top = &prepared.nearest_directory;
     let own = operator.client.fs().writes().inode_policy(top.node()).await;
     let own = own.map_err(|errno| client_failure(errno.into()))?;
-    let of_group = operator.client.copies(top.placement).await.map_err(client_failure)?;
+    let status = operator.client.copies(top.placement).await.map_err(client_failure)?;
 
     let mut regions = BTreeSet::new();
     let is_adopting = !prepare::may_delete(operator.cluster, &prepared.name);
     if own.sync > 0 || !prepared.options.is_exempt {
         regions.extend(own.regions);
-        regions.extend(of_group.policy.into_iter().flat_map(|policy| policy.regions));
+        if !own.skips_volume {
+            regions.extend(status.policy.unwrap_or_default().regions);
+        }
     }
     // The origin gets the bytes too if writers wait for copies (`sync`), or if the source's adoption has begun.
     if own.sync > 0 || is_adopting {

@@ -10,7 +10,6 @@ use cluster::progress::Progress;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, topology};
 use fs_client::{Client, Errno, Error};
-use health::names::region_names;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 
@@ -41,8 +40,6 @@ pub struct Plan<'a> {
 pub struct Report {
     /// The group for each region; empty if the rule is removed.
     pub groups: BTreeMap<String, String>,
-    /// The regions to which the directory's group copies contents, and which are in the tree's own policy now.
-    pub kept_regions: Vec<String>,
 }
 
 /// Whether any region has a group of its own, which a rule could name.
@@ -62,10 +59,7 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         .map(|(region, group)| (region.name.clone(), group.name.clone()))
         .collect();
     let Some(dir) = directory(client, plan).await? else {
-        return Ok(Report {
-            groups,
-            kept_regions: Vec::new(),
-        });
+        return Ok(Report { groups });
     };
     if plan.depth.is_some()
         && cluster
@@ -78,15 +72,7 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             cluster::text::plain(plan.path)
         ));
     }
-    let copied = if chosen.is_empty() {
-        Vec::new()
-    } else {
-        data::group_regions(client, dir.placement).await?
-    };
-    let report = Report {
-        groups,
-        kept_regions: region_names(cluster, &copied),
-    };
+    let report = Report { groups };
     for (_, group) in &chosen {
         // Directories that are yet to be made inherit from any level above the units.
         for level in 0..plan.depth.unwrap_or_default() {
@@ -105,19 +91,14 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if plan.is_dry_run {
         return Ok(report);
     }
-    // The regions that the directory's group copies to join the tree's own policy before the rule is set, so that no
-    // unit is created without them.
-    data::set::add_to_tree(
-        &Enforcer {
+    if !chosen.is_empty() {
+        let enforcer = Enforcer {
             client,
             cluster,
             progress,
-        },
-        dir.node(),
-        plan.path,
-        &copied,
-    )
-    .await?;
+        };
+        enforcer.await_equal_policies().await?;
+    }
     if surviving_group(cluster, &dir).is_none() {
         let of_units = chosen.iter().map(|(_, group)| group.id).collect();
         client

@@ -4,11 +4,10 @@
 //! created in it. `set` changes the placement, and can also move the existing inodes. `apply` creates the placed
 //! directories that the configuration lists.
 //!
-//! A move must not silently weaken a tree's protection. A *data policy* names the regions that keep copies of blobs;
-//! groups have one, and inodes can have their own. Before a move, the regions that only the old groups copy to are
-//! therefore added to the tree's own policy. An *intent* is the stored form of the protection that was asked for a
-//! tree. A change that rewrites intents ends by *settling* them, which makes the trees follow them. With `sync` in a
-//! policy, `close` and `fsync` wait for other regions, so those need a replica of the new group.
+//! A *data policy* names the regions that keep copies of blobs. It belongs to the volume or to an inode, so no move changes
+//! it. An *intent* is the stored form of the protection that was asked for a tree. A change that rewrites intents ends by
+//! *settling* them, which makes the trees follow them. With `sync` in a policy, `close` and `fsync` wait for other regions,
+//! so those need a replica of the new group.
 //!
 //! `begin_change` locks and writes nothing: it reads a tree's top and the intents as they are now. Each step of `set`
 //! calls it anew, because the step before may have taken long or rewritten an intent.
@@ -21,15 +20,13 @@ pub mod survive;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use client_core::intents;
 use cluster::config::{Cluster, Group, Placement, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
-use fs_client::{Client, Errno, Error, FileKind, GroupId, InodePolicy, MoveProgress, User};
-use health::names::region_names;
+use fs_client::{Client, Errno, Error, FileKind, GroupId, MoveProgress, User};
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::{Attr, InodeId};
 
@@ -57,14 +54,6 @@ pub fn check(path: &str, group: &Group, moves: bool) -> Result {
     Ok(())
 }
 
-/// The result of [`set`].
-pub struct Report {
-    /// What has moved.
-    pub progress: MoveProgress,
-    /// The regions to which only the tree's old groups copy, and which are in its own data policy now.
-    pub kept_regions: Vec<String>,
-}
-
 /// Places a directory on a group and, if it `moves`, moves the contents there. See [`check`].
 pub async fn set(
     client: &Client,
@@ -73,12 +62,13 @@ pub async fn set(
     group: &Group,
     moves: bool,
     progress: &Progress,
-) -> Result<Report> {
+) -> Result<MoveProgress> {
     let enforcer = Enforcer {
         client,
         cluster,
         progress,
     };
+    enforcer.await_equal_policies().await?;
     let change = enforcer.begin_change(path).await?;
     let dir = &change.top.attr;
     if dir.kind != FileKind::Directory {
@@ -108,9 +98,9 @@ pub async fn set(
     )
     .await;
     let placing = async {
-        let (report, rewritten) = move_tree(&enforcer, path, group, moves).await?;
+        let (moved, rewritten) = move_tree(&enforcer, path, group, moves).await?;
         enforcer.settle_all(rewritten).await?;
-        Ok(report)
+        Ok(moved)
     };
     command.option(!moves, &["--no-move"]).run(placing).await
 }
@@ -139,86 +129,21 @@ pub async fn make_directory(client: &Client, path: &str, placement: Option<Group
     client.mkdir(path, DIRECTORY_MODE, placement).await
 }
 
-/// Turns the copies that only a tree's old groups make into the tree's own, and returns their regions.
-async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: bool) -> Result<BTreeSet<u16>> {
-    let Enforcer {
-        client,
-        cluster,
-        progress,
-    } = *enforcer;
-    let change = enforcer.begin_change(path).await?;
-    let new_group_regions = data::group_regions(client, group.id).await?;
-    let old_group_regions = data::group_regions(client, change.top.attr.placement).await?;
-    let old_group_policy = InodePolicy {
-        regions: old_group_regions,
-        sync: 0,
-    };
-
-    let old = change.intent();
-    let lost_by_move = old_group_policy.filtered(|region| moves && !new_group_regions.contains(&region));
-    let tree_policy = old.policy.union(&lost_by_move);
-    if tree_policy != old.policy {
-        change
-            .rewrite(&old, intents::with_policy(&old, tree_policy.clone()))
-            .await
-            .map_err(connect::client_failure)?;
-    }
-
-    if !moves
-        && old_group_policy
-            .regions
-            .iter()
-            .any(|region| !new_group_regions.contains(region))
-    {
-        // Record in the registry of `global` that the new group holds inodes below the old group's directories. If this
-        // fails, the warning below is all that is left to do.
-        let _ = client
-            .fs()
-            .trees()
-            .note_group_policy(change.top.attr.placement, &old_group_policy.regions, &[group.id].into())
-            .await;
-    }
-
-    // Each inode's own policy gains the regions that its present group copies to and the new group does not.
-    let kept_regions = client
-        .keep_group_policies(path, group.id, moves)
-        .await
-        .map_err(|error| connect::path_failure(path, error))?;
-    // The new group's backup may miss a kept region that neither the registry nor the tree's intent names.
-    let registry_regions = client
-        .fs()
-        .trees()
-        .registry()
-        .await
-        .unwrap_or_default()
-        .regions_needing(group.id);
-    let is_recorded = |region: &u16| registry_regions.contains(region) || tree_policy.regions.contains(region);
-    let unrecorded = Vec::from_iter(kept_regions.iter().copied().filter(|region| !is_recorded(region)));
-    if cluster.backup_key.is_some() && !unrecorded.is_empty() {
-        let regions = region_names(cluster, &unrecorded).join(",");
-        progress.warn(format!("the backup of group {} may not reach {regions}; `globalfs data set {} --tree --add {regions}` sends it there", group.name, plain(path)));
-    }
-    Ok(kept_regions)
-}
-
-/// Changes the placement and, if `moves`, moves the inodes. Returns the report, and the roots of the trees whose
+/// Changes the placement and, if `moves`, moves the inodes. Returns what has moved, and the roots of the trees whose
 /// intents are yet to be settled.
 async fn move_tree(
     enforcer: &Enforcer<'_>,
     path: &str,
     group: &Group,
     moves: bool,
-) -> Result<(Report, BTreeSet<InodeId>)> {
+) -> Result<(MoveProgress, BTreeSet<InodeId>)> {
     let Enforcer {
         client,
         cluster,
         progress,
     } = *enforcer;
-    // A group that has never had a data policy gets that of the root's group.
     data::inherit(client, cluster, group).await?;
-    let kept = keep_copies(enforcer, path, group, moves).await?;
 
-    // Read the intents again: `keep_copies` may have rewritten the tree's.
     let change = enforcer.begin_change(path).await?;
     let counter = progress.count("entries");
     let has_begun = AtomicBool::new(false);
@@ -248,13 +173,7 @@ async fn move_tree(
         }
         progress.warn(problem);
     }
-    Ok((
-        Report {
-            progress: done,
-            kept_regions: region_names(cluster, &Vec::from_iter(kept)),
-        },
-        change.rewritten(),
-    ))
+    Ok((done, change.rewritten()))
 }
 
 /// Refuses a group that has no replica in a region of the tree's `sync` policies, and warns if a move there leaves the

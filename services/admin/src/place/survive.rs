@@ -110,6 +110,12 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
             ..report
         });
     }
+    let enforcer = Enforcer {
+        client,
+        cluster,
+        progress,
+    };
+    enforcer.await_equal_policies().await?;
     for region in &regions {
         // This also stamps a new bucket; replicators write to no other.
         connect::open_bucket(cluster, region).await?;
@@ -185,7 +191,7 @@ async fn protect(
         .await
         .map_err(failed)?;
 
-    let (report, _) = super::move_tree(enforcer, path, group, true).await?;
+    let (first_pass, _) = super::move_tree(enforcer, path, group, true).await?;
     let change = enforcer.begin_change(path).await?;
     change
         .set_policies(&widen, shown(&progress.count("policies")))
@@ -197,7 +203,7 @@ async fn protect(
         progress.step("waiting for mounts to learn of the tree's border");
         tokio::time::sleep_until(borders_known).await;
     }
-    let mut moved = report.progress.moved;
+    let mut moved = first_pass.moved;
     let mut strays = Vec::new();
     for top in change.rewritten() {
         let audit = enforcer.settle(top, Some(options)).await?;

@@ -17,9 +17,10 @@ use cluster::text::plain;
 use fs_client::connect::client_failure;
 use fs_client::fs::{Visit, Walk};
 use fs_client::{Attr, InodePolicy};
-use metadata::wire::registry::{Entry, Intent, IntentState, Record, Survival};
-use metadata::wire::types::{InodeId, TimeNs};
+use metadata::wire::registry::{Intent, IntentState, Record, Survival};
+use metadata::wire::types::InodeId;
 
+use super::unify::with_intents;
 use super::{Enforcer, relocated, shown};
 
 /// Returns the intent that begins at a directory, if any. `marked` are the `--survive` regions of the directory's
@@ -116,17 +117,7 @@ impl Enforcer<'_> {
         // Each audit must stop at the intents below its tree. Those are not recorded yet, so the audits use a copy of
         // the registry that has them all.
         let found = found.take();
-        let mut future = (**registry).clone();
-        for record in found.iter().cloned().map(Record::Tree) {
-            future.entries.insert(
-                record.subject(),
-                Entry {
-                    version: 0,
-                    changed: TimeNs(0),
-                    record,
-                },
-            );
-        }
+        let future = with_intents(registry, &found);
         for intent in found {
             let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
                 continue;
@@ -148,14 +139,6 @@ impl Enforcer<'_> {
                     }),
                     Some(0),
                 )
-                .await
-                .map_err(client_failure)?;
-        }
-
-        for group in &cluster.groups {
-            let regions = trees.group_policy(group.id).await.map_err(client_failure)?;
-            trees
-                .note_group_policy(group.id, &regions, &[].into())
                 .await
                 .map_err(client_failure)?;
         }
@@ -188,6 +171,7 @@ mod tests {
             InodePolicy {
                 regions: regions.to_vec(),
                 sync,
+                skips_volume: false,
             },
             marked.to_vec(),
             outer,

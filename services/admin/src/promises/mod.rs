@@ -13,10 +13,10 @@
 
 mod copies;
 pub(crate) mod derive;
-mod guests;
 mod proof;
 mod succession;
 mod suspension;
+pub(crate) mod unify;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -101,11 +101,21 @@ impl Watcher for Enforcer<'_> {
         self.progress.announce(&Loss::of_promise(path, text));
     }
 
-    fn sparing(&self, intent: &Intent) {
-        self.progress.notice(format!(
-            "{} outlives any region, and keeps what that needs; to change it, name it",
+    fn rejoining_volume(&self, intent: &Intent) {
+        self.progress.warn(format!(
+            "{} has left the volume's regions out, and is now copied to them too; --only leaves them out",
             plain(&intent.path)
         ));
+    }
+
+    fn sparing(&self, intent: &Intent) {
+        let reason = if intent.policy.skips_volume {
+            "has a policy with --only, and keeps that"
+        } else {
+            "outlives any region, and keeps what that needs"
+        };
+        self.progress
+            .notice(format!("{} {reason}; to change it, name it", plain(&intent.path)));
     }
 
     fn unrecorded(&self, path: &str) {
@@ -156,8 +166,15 @@ impl Enforcer<'_> {
             };
             // A large file's copies are requested in several updates, so after an interruption the file may have the
             // policy but lack some requests.
-            if mends && (!policy.covers(wanted) || copies::lacks_requests(self.client, &attr, wanted).await?) {
+            let lacks_volume = policy.skips_volume && !wanted.skips_volume;
+            if mends
+                && (lacks_volume
+                    || !policy.covers(wanted)
+                    || copies::lacks_requests(self.client, &attr, wanted).await?)
+            {
+                // An audit only adds copies, so it never has an inode leave the volume's regions out.
                 policy = policy.union(wanted);
+                policy.skips_volume &= wanted.skips_volume;
                 fs.writes().set_inode_policy(attr.node(), &policy).await?;
             }
 
@@ -180,7 +197,7 @@ impl Enforcer<'_> {
             Ok(Some(path.into()))
         };
 
-        if !wanted.regions.is_empty() {
+        if !wanted.is_empty() {
             let counter = self.progress.count("entries checked");
             let walked = fs
                 .trees()
@@ -378,6 +395,7 @@ mod tests {
             InodePolicy {
                 regions: vec![1],
                 sync: 0,
+                skips_volume: false,
             },
         );
         assert_eq!(merged(&seen, &widened, applied.clone()), None);

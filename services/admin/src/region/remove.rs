@@ -60,12 +60,11 @@ pub async fn run<'a>(
 
     // Fails, with a remedy, if a group, a data policy or a file still needs the region.
     let is_needed = async || {
-        let groups = data::groups_kept_in(operator.client, operator.cluster, region)
-            .await?
-            .join(", ");
         let leave_out = format!("drop it from the policy with `globalfs data set PATH --remove {name}`");
-        if !groups.is_empty() {
-            let problem = format!("region {name} keeps copies for the groups {groups}: {leave_out}");
+        if data::is_in_volume_policy(operator.client, operator.cluster, region).await? {
+            let problem = format!(
+                "region {name} keeps copies for the whole volume: drop it from the policy with `globalfs data set / --remove {name}`"
+            );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;

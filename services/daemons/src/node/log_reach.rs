@@ -1,7 +1,7 @@
 //! Says whether a group's log stays within the regions that may have a file.
 //!
 //! A log reaches every member of its group, and the buckets of the group's backup. Those are in the voters' regions, in
-//! those of the group's policy, which may have all its files, and in those of the trees that need the group.
+//! those of the volume's policy, and in those of the trees that need the group.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ pub(super) fn stays_within(
     registry: Option<&Registry>,
     group: GroupId,
     members: &Membership,
+    volume: &[u16],
     allowed_regions: &BTreeSet<u16>,
 ) -> bool {
     if cluster.logs_first_anywhere {
@@ -36,7 +37,10 @@ pub(super) fn stays_within(
     }
     let Some(registry) = registry else { return false };
     let suspensions = cluster.suspensions();
-    let needing = registry.regions_needing(group).into_iter();
+    let needing = registry
+        .regions_needing(group)
+        .into_iter()
+        .chain(volume.iter().copied());
     let mut backup_regions = needing.filter_map(|region| suspensions.stand_in(region));
     backup_regions.all(|region| allowed_regions.contains(&region) || cluster.is_removed(region))
 }

@@ -77,13 +77,14 @@ impl NodeServices for Services {
         })
     }
 
-    fn may_log(&self, group: GroupId, members: &Membership, allowed_regions: &BTreeSet<u16>) -> bool {
+    fn may_log(&self, group: GroupId, members: &Membership, volume: &[u16], allowed_regions: &BTreeSet<u16>) -> bool {
         let registry = self.registry.borrow().clone();
         super::log_reach::stays_within(
             &self.present.borrow(),
             registry.as_deref(),
             group,
             members,
+            volume,
             allowed_regions,
         )
     }

@@ -142,7 +142,8 @@ impl View {
             // object will be. A tenant may set no policy, so a refusal is ignored.
             let writes = self.client().fs().writes();
             let policy = writes.inode_policy(near.node()).await?;
-            if !writes.inode_policy(dir.node()).await?.covers(&policy) {
+            let present = writes.inode_policy(dir.node()).await?;
+            if !present.covers(&policy) || present.skips_volume != policy.skips_volume {
                 match writes.set_inode_policy(dir.node(), &policy).await {
                     Ok(()) | Err(Errno::EPERM | Errno::EACCES) => {}
                     Err(errno) => return Err(errno.into()),

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::config::{Cluster, Node};
 use maintenance_core::promise::{BucketHealth, Facts, Fate, GroupFacts, Promise, judge};
 use metadata::wire::copies::BlobSample;
+use metadata::wire::registry::Intent;
 use multicast::ids::GroupId;
 
 use super::Point;
@@ -33,6 +34,8 @@ pub(super) struct Losses<'a> {
     pub samples: BTreeMap<GroupId, Vec<(u16, BlobSample)>>,
     /// At least one tree or group has a promise.
     pub has_promises: bool,
+    /// The intents of the trees that leave the volume's regions out.
+    pub only_trees: Vec<&'a Intent>,
 }
 
 impl Losses<'_> {
@@ -239,14 +242,15 @@ impl Losses<'_> {
 
     /// Whether a group may have contents whose only sound copy is in the bucket of `host`.
     fn depends_on_bucket(&self, id: GroupId, host: u16) -> bool {
-        // A region of the group's policy has all contents if a promise of copies in that region alone would be kept.
-        let policy = self.facts.groups[&id]
-            .obligations
+        let volume = self.facts.groups[&id].obligations.as_ref().map(|owed| &owed.policy);
+        let trees = self
+            .only_trees
             .iter()
-            .flat_map(|obligations| obligations.policy.iter().copied());
-        let would_be_kept = |promise: Promise| judge(&promise, self.facts).is_empty();
-        let complete = Vec::from_iter(policy.filter(|region| would_be_kept(Promise::of_group(id, &[*region]))));
-        if self.facts.outlives_bucket(&complete, host) {
+            .filter(|tree| tree.top.home == id || tree.groups.contains(&id));
+        let mut tree_policies = trees.map(|tree| &tree.policy.regions);
+        if volume.is_some_and(|regions| self.has_copies_outside(id, regions, host))
+            && tree_policies.all(|regions| self.has_copies_outside(id, regions, host))
+        {
             return false;
         }
 
@@ -266,6 +270,14 @@ impl Losses<'_> {
         self.samples
             .get(&id)
             .is_none_or(|samples| samples.iter().any(is_at_risk))
+    }
+
+    /// Whether the contents that a group keeps in these regions outlive the bucket of `host`.
+    fn has_copies_outside(&self, id: GroupId, regions: &[u16], host: u16) -> bool {
+        // A region has all contents if a promise of copies in that region alone would be kept.
+        let mut complete = regions.to_vec();
+        complete.retain(|region| judge(&Promise::of_group(id, &[*region]), self.facts).is_empty());
+        self.facts.outlives_bucket(&complete, host)
     }
 
     /// A bucket is lost with all its blobs.

@@ -188,7 +188,10 @@ pub async fn examine_beside(
             .filter(|(_, report)| report.answer.is_ok())
             .map(|(node, _)| node),
     );
+    // History may still keep the files of a removed tree.
+    let intents = assessment.registry.iter().flat_map(|registry| registry.all_intents());
     let losses = Losses {
+        only_trees: intents.filter(|intent| intent.policy.skips_volume).collect(),
         cluster,
         facts: &assessment.facts,
         live,

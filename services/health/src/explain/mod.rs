@@ -18,6 +18,7 @@ use net::wan;
 use serde_json::{Value, json};
 
 use crate::names::region_name;
+use crate::policies::InEffect;
 use crate::promises::{self, Assessment};
 use crate::status;
 
@@ -42,6 +43,8 @@ pub struct Report<'a> {
     pub emulated: bool,
     /// The promises that cover the path, once it is [judged](Self::judged).
     pub promises: Vec<promises::Report>,
+    /// The regions that are to keep the contents, once the path is judged and if its group has answered.
+    pub in_effect: Option<InEffect>,
 }
 
 /// One row of the cost table: an action and the groups it involves.
@@ -70,6 +73,7 @@ impl<'a> Report<'a> {
             distances: Distances::new(members, matrix),
             emulated,
             promises: Vec::new(),
+            in_effect: None,
         }
     }
 
@@ -94,7 +98,20 @@ impl<'a> Report<'a> {
                 .chain([parent.ino])
                 .chain(attr.as_ref().map(|attr| attr.ino)),
         );
-        self.promises = assessment.covering(&way, attr.as_ref().unwrap_or(parent).placement);
+        // A path that does not exist yet would get the policies of its directory.
+        let mut existing = self.path;
+        if attr.is_none()
+            && let Some(last_slash) = existing.trim_end_matches('/').rfind('/')
+        {
+            existing = &existing[..=last_slash];
+        }
+        self.in_effect = InEffect::at(client, self.cluster, existing).await.ok();
+
+        let mut group = Some(attr.as_ref().unwrap_or(parent).placement);
+        if self.in_effect.as_ref().is_some_and(|in_effect| in_effect.only) {
+            group = None;
+        }
+        self.promises = assessment.covering(&way, group);
 
         let is_void = |number: &u16| {
             assessment
@@ -326,7 +343,7 @@ impl<'a> Report<'a> {
             "placement": self.cluster.group_name(attr.map_or(self.facts.parent.placement, |attr| attr.placement)),
             "followed_in": self.followers(), "actions": actions, "content": self.buckets(),
             "pending_copies": self.pending(),
-            "promises": self.promises,
+            "promises": self.promises, "in_effect": self.in_effect,
         })
     }
 }

@@ -4,6 +4,7 @@
 //! A promise must never pass for kept on missing evidence. So a replica counts as up only if its own node has reported
 //! it, and a bucket counts as sound only on the report of its *warden*, the node that probes and samples it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use cluster::config::{Cluster, Node, Region};
@@ -14,7 +15,7 @@ use maintenance::bucket_watch::probe_of;
 use maintenance_core::promise::{BucketHealth, Facts, Fate, GroupFacts, Member, Promise, RegionFacts, bucket};
 use metadata::wire::operate::{Operated, Operation};
 use metadata::wire::protocol::Reply;
-use metadata::wire::registry::Registry;
+use metadata::wire::registry::{IntentState, Registry};
 use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::status::{MemberStatus, MembershipRole, NodeStatus};
@@ -166,7 +167,7 @@ pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
     .fate(|_| false)
 }
 
-/// The promises of the groups' own data policies.
+/// The promises of the volume's data policy, one for each group.
 ///
 /// A tree's promise is stored as an *intent* in the registry, but older releases recorded none. Until the upgrade has
 /// derived them, the regions of a group's `place set --survive` stand in for the promises of its trees.
@@ -178,17 +179,20 @@ pub(super) fn group_promises(
     let views = status::views(cluster, nodes);
     let policy_of = |view: &GroupView<'_>| Some(view.best?.obligations.as_ref()?.policy.clone());
 
+    let mut volume = None;
+    if crate::policies::is_unified(cluster, registry) {
+        // `global` is the first group. If it is down, any other stands in for it.
+        volume = views.iter().find_map(policy_of);
+    }
+
     let mut all = Vec::new();
     for view in &views {
         let id = view.group.id;
-        let recorded = registry.group(id);
-        // The registry repeats a group's policy for the time when the group is down.
-        let policy = policy_of(view)
-            .or_else(|| Some(recorded?.regions.clone()))
-            .unwrap_or_default();
-        let mut promise = Promise::of_group(id, &policy);
-        // *Guests* are other groups that have had inodes below this group's directories, as after a rename.
-        promise.groups.extend(recorded.iter().flat_map(|intent| &intent.guests));
+        let reported = policy_of(view);
+        let promise = match &volume {
+            Some(volume) => promise_of_volume(id, volume, reported),
+            None => promise_before_unification(id, registry, reported),
+        };
         all.push((Holder::Group(id), promise));
 
         if !super::is_derived(cluster, registry) {
@@ -203,6 +207,31 @@ pub(super) fn group_promises(
         }
     }
     all
+}
+
+/// The volume's promise for one group. `reported` are the regions in the group's copy of the policy.
+fn promise_of_volume(id: GroupId, volume: &[u16], reported: Option<Vec<u16>>) -> Promise {
+    let Some(reported) = reported else {
+        return Promise::of_group(id, volume);
+    };
+    let regions = BTreeSet::from_iter(reported.iter().chain(volume).copied());
+    let lacks_some = regions.len() > reported.len();
+    let mut promise = Promise::of_group(id, &Vec::from_iter(regions));
+    if lacks_some {
+        promise.state = Some(IntentState::Applying);
+    }
+    promise
+}
+
+/// The promise of a policy that a group has from an earlier release, which has also recorded it in the registry.
+fn promise_before_unification(id: GroupId, registry: &Registry, reported: Option<Vec<u16>>) -> Promise {
+    let Some(recorded) = registry.group(id) else {
+        return Promise::of_group(id, &reported.unwrap_or_default());
+    };
+    let mut promise = Promise::of_group(id, reported.as_ref().unwrap_or(&recorded.regions));
+    // *Guests* are other groups that have had inodes below this group's directories, as after a rename.
+    promise.groups.extend(&recorded.guests);
+    promise
 }
 
 /// The nodes' statuses after each has probed all buckets anew. Probes that take too long are left out. With `samples`,

@@ -45,7 +45,7 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Holder {
     /// A tree, with its present path.
     Tree(Intent),
-    /// All files of a group.
+    /// The files of a group that follow the volume's policy.
     Group(GroupId),
 }
 
@@ -153,9 +153,9 @@ impl<'a> Assessment<'a> {
             .find(|one| matches!(&one.holder, Holder::Tree(intent) if intent.top.ino == top))
     }
 
-    /// The promises that cover an inode: that of the nearest promised tree, and that of the inode's group. `way` has
-    /// the inodes on its path, from the root down.
-    pub fn covering(&self, way: &[InodeId], group: GroupId) -> Vec<Report> {
+    /// The promises that cover an inode: that of the nearest promised tree, and the volume's for the inode's `group`,
+    /// unless the inode leaves that out. `way` has the inodes on its path, from the root down.
+    pub fn covering(&self, way: &[InodeId], group: Option<GroupId>) -> Vec<Report> {
         let top = self
             .registry
             .as_ref()
@@ -163,7 +163,7 @@ impl<'a> Assessment<'a> {
         let of_group = self
             .promises
             .iter()
-            .filter(|one| matches!(one.holder, Holder::Group(id) if id == group));
+            .filter(|one| matches!(one.holder, Holder::Group(id) if Some(id) == group));
         top.and_then(|top| self.of_tree(*top))
             .into_iter()
             .chain(of_group)

@@ -16,6 +16,7 @@ use std::fmt;
 use cluster::config::{Cluster, Region};
 use cluster::text::{plain, shell_word};
 use maintenance_core::promise::{Facts, Fate, Finding, Promise, Verdict};
+use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
@@ -338,8 +339,11 @@ fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: 
 
     let command = |options: &[&str]| remedy.then(&[&["data", "set", path, "--tree"], options].concat());
     match left.len() {
+        0 if policy.skips_volume => command(&["--only"]),
         0 => command(&["--none"]),
-        count if count < policy.sync.into() => command(&["--regions", &names(&left), "--sync", &count.to_string()]),
+        count if count < policy.sync.into() => {
+            command(&[replacing_option(policy), &names(&left), "--sync", &count.to_string()])
+        }
         _ if added.is_empty() => command(&["--remove", &names(&removed)]),
         _ => command(&["--remove", &names(&removed), "--add", &names(&added)]),
     }
@@ -374,17 +378,23 @@ fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
             "--group",
             &cluster.group_name(survival.group),
         ]),
+        None if intent.policy.regions.is_empty() => remedy.then(&["data", "set", &intent.path, "--only"]),
         None => remedy.then(&[
             "data",
             "set",
             &intent.path,
             "--tree",
-            "--regions",
+            replacing_option(&intent.policy),
             &names(&intent.policy.regions),
             "--sync",
             &intent.policy.sync.to_string(),
         ]),
     }
+}
+
+/// The option of `data set` that replaces a policy's regions, and treats the volume's regions as that policy does.
+fn replacing_option(policy: &InodePolicy) -> &'static str {
+    if policy.skips_volume { "--only" } else { "--regions" }
 }
 
 /// The concern about an unfinished command: whether it is a problem, its description, and its remedy.
@@ -436,7 +446,6 @@ pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, 
 mod tests {
     use cluster::config::topology::Lost;
     use maintenance_core::promise::{GroupFacts, Member};
-    use metadata::wire::copies::InodePolicy;
     use metadata::wire::registry::{IntentState, Survival};
     use metadata::wire::types::{FileKind, InodeId, NodeRef};
     use multicast::ids::ReplicaId;
@@ -469,6 +478,7 @@ mod tests {
             policy: InodePolicy {
                 regions: vec![US, EU, AP],
                 sync: 1,
+                skips_volume: false,
             },
             survival: None,
             groups: [HOME].into(),

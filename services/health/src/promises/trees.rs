@@ -27,13 +27,15 @@ const TREES_AT_ONCE: usize = 256;
 /// The removal of a promised tree is reported for this long.
 const REMOVAL_AGE_MAX: Duration = Duration::from_hours(24);
 
-/// Whether an inode with this policy has what an intent asks for. Removed regions do not count.
+/// Whether an inode with this policy has what an intent asks for. Removed regions do not count. An inode may follow the
+/// volume's policy although the intent leaves that out, because it can have another name elsewhere.
 pub fn is_followed_by(cluster: &Cluster, intent: &Intent, attr: &Attr, policy: &InodePolicy) -> bool {
     let is_placed = intent
         .survival
         .as_ref()
         .is_none_or(|survival| [attr.home, attr.placement] == [survival.group; 2]);
-    is_placed && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
+    let lacks_volume = policy.skips_volume && !intent.policy.skips_volume;
+    is_placed && !lacks_volume && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
 }
 
 /// The inode that has taken a removed tree's path together with its policy, as a clone does, and lacks only the intent.
@@ -86,7 +88,7 @@ pub(super) async fn observe(client: &Client, cluster: &Cluster, registry: &Regis
     };
     let promised = registry
         .all_intents()
-        .filter(|intent| !intent.policy.regions.is_empty() || intent.state != IntentState::Removed);
+        .filter(|intent| !intent.policy.is_empty() || intent.state != IntentState::Removed);
     let mut states: Vec<_> = stream::iter(promised)
         .map(look)
         .buffer_unordered(TREES_AT_ONCE)
@@ -136,7 +138,7 @@ pub(super) async fn observe(client: &Client, cluster: &Cluster, registry: &Regis
 /// clone has left, were never a user's tree.
 fn is_notable(intent: &Intent, changed: TimeNs) -> bool {
     let is_recent = intent.state != IntentState::Removed || age(changed).is_none_or(|age| age < REMOVAL_AGE_MAX);
-    is_recent && !intent.policy.regions.is_empty() && !intent.path.contains("/.globalfs-")
+    is_recent && !intent.policy.is_empty() && !intent.path.contains("/.globalfs-")
 }
 
 /// Like `look`, but the nearest replica may be behind the registry, so an unexpected result is checked again after
@@ -162,16 +164,9 @@ async fn look_twice(
 /// Searches for the intent's top inode. If that is gone, examines what has its last known path now.
 async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &Intent) -> Result<Tree> {
     let trees = client.fs().trees();
-    let follows = async |attr: &Attr| {
-        Result::<_>::Ok(is_followed_by(
-            cluster,
-            intent,
-            attr,
-            &client.fs().writes().inode_policy(attr.node()).await?,
-        ))
-    };
     if let Some(found) = trees.find(intent.top, &intent.path).await? {
-        let is_followed = follows(&found.attr).await? && !found.is_misplaced();
+        let policy = client.fs().writes().inode_policy(found.attr.node()).await?;
+        let is_followed = is_followed_by(cluster, intent, &found.attr, &policy) && !found.is_misplaced();
         return Ok(Tree::Found(found, is_followed));
     }
 
@@ -183,15 +178,20 @@ async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &
     let Some(successor) = successor else {
         return Ok(Tree::Removed);
     };
-    if registry.intent(successor.attr.ino).is_some() || intent.policy.regions.is_empty() {
+    if registry.intent(successor.attr.ino).is_some() || intent.policy.is_empty() {
         return Ok(Tree::Superseded);
     }
-    if !follows(&successor.attr).await? {
+    let policy = client.fs().writes().inode_policy(successor.attr.node()).await?;
+    let has_rejoined_volume = intent.policy.skips_volume && !policy.skips_volume;
+    if has_rejoined_volume || !is_followed_by(cluster, intent, &successor.attr, &policy) {
         return Ok(Tree::Replaced);
     }
 
-    let gives_all =
-        |outer: &Intent| outer.policy.covers(&intent.policy) && (outer.survival.is_some() || intent.survival.is_none());
+    let gives_all = |outer: &Intent| {
+        outer.policy.covers(&intent.policy)
+            && outer.policy.skips_volume == intent.policy.skips_volume
+            && (outer.survival.is_some() || intent.survival.is_none())
+    };
     Ok(if successor.outer(registry).is_some_and(gives_all) {
         Tree::Superseded
     } else {

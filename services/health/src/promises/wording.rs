@@ -37,9 +37,13 @@ pub fn some_of(items: impl IntoIterator<Item = String>) -> String {
 
 /// What is promised, as the predicate of a sentence.
 pub fn describe(cluster: &Cluster, promise: &Promise) -> String {
-    let regions = region_names(cluster, &promise.policy.regions).join(", ");
+    let mut regions = region_names(cluster, &promise.policy.regions).join(", ");
+    if promise.policy.skips_volume && !regions.is_empty() {
+        regions.push_str(" only");
+    }
     match promise.policy.sync {
         _ if !promise.survives.is_empty() => "outlives any region".into(),
+        _ if regions.is_empty() && promise.policy.skips_volume => "is kept only where it was written".into(),
         _ if regions.is_empty() => "has no data policy of its own".into(),
         0 => format!("has copies in {regions}"),
         sync if usize::from(sync) >= promise.policy.regions.len() => format!(

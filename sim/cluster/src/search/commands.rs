@@ -62,12 +62,16 @@ const fn contested(lines: &'static [&'static str], effects: &'static [Effect]) -
 pub const ON_DATA: &[Command] = &[
     command(
         &["data set /{home} --add {region} --no-check"],
-        &[Shows("data list", "{home} {region}")],
+        &[Shows("data list", "/{home} {region}")],
     ),
-    command(&["data set / --add {region}"], &[Shows("data list", "{home} {region}")]),
+    command(&["data set / --add {region}"], &[Shows("data list", "volume {region}")]),
     command(
         &["data set / --none"],
-        &[Weakens("/"), Lacks("data list", "global {region}")],
+        &[
+            Weakens("/"),
+            Lacks("data list", "volume {region}"),
+            Lacks("data list", "group keeps"),
+        ],
     ),
     command(
         &["data set {tree} --tree --add {region}"],

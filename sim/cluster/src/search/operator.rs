@@ -64,7 +64,7 @@ pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
     })
 }
 
-/// Asks for copies, `--sync` or `--survive` on a tree, or for copies of its whole group.
+/// Asks for copies, `--sync` or `--survive` on a tree, or for copies of the directory around it.
 pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let first = world.region(random);
@@ -80,27 +80,25 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     let count = if survives { 3 } else { *random.pick(&[2, 3, 5]) }.min(regions.len());
     let sync = if survives { 1 } else { *random.pick(&[0, 1, 1, 1, 2, 2]) }.min(count - 1);
     let names = Vec::from_iter(regions[..count].iter().map(|region| REGIONS[*region])).join(",");
-    // After `init`, a region's directory stands for its group.
-    let group = split(&tree).0.trim_start_matches('/').to_owned();
-    let is_for_group = sync == 0 && world.fleet.authority.is_some() && !group.is_empty() && random.chance(600);
-    let line = match (survives, is_for_group) {
-        (true, _) => format!("place set {tree} --survive {names}"),
-        (_, true) => format!("data set /{group} --regions {names}"),
-        _ => format!("data set {tree} --tree --regions {names} --sync {sync}"),
+    let outer = split(&tree).0.to_owned();
+    let is_for_outer = sync == 0 && world.fleet.authority.is_some() && outer.len() > 1 && random.chance(600);
+    let subject = if is_for_outer { outer } else { tree.clone() };
+    // The draw is made on a copy, so that a seed's other choices do not depend on it.
+    let option = if random.clone().chance(400) {
+        "--only"
+    } else {
+        "--regions"
+    };
+    let line = if survives {
+        format!("place set {tree} --survive {names}")
+    } else {
+        format!("data set {subject} {option} {names} --sync {sync}")
     };
 
     // The old promise ends as soon as the command starts. The new one counts only after an unqualified success.
-    world
-        .model
-        .lock()
-        .withdraw(if is_for_group { split(&tree).0 } else { &tree });
+    world.model.lock().withdraw(&subject);
     let done = attempt(&world.operator(), random, &line)?;
-    if done.code == 0 && !done.said().contains("does not reach") {
-        let subject = if is_for_group {
-            format!("group {group}")
-        } else {
-            tree.clone()
-        };
+    if done.code == 0 && !done.said().contains("has a policy with --only") {
         world.model.lock().promises.insert(
             tree,
             Promise {
@@ -409,7 +407,6 @@ fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Argument
     let wanted = arguments.fill(wanted);
     let has_words = |line: &str, wanted: &str| {
         let mut words = line.split([' ', ',', ';']);
-        // After `setup`, a region's directory has a policy of its own in place of its group's.
         wanted
             .split(' ')
             .all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
@@ -423,8 +420,9 @@ fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Argument
         } else {
             wanted.clone()
         };
-        let is_right =
-            listed.stdout.lines().any(|line| has_words(line, &wanted)) == matches!(effect, Effect::Shows(..));
+        // A region that a directory has only from the volume must not pass for its own.
+        let own_regions = listed.stdout.replace(" (volume)", "(volume)");
+        let is_right = own_regions.lines().any(|line| has_words(line, &wanted)) == matches!(effect, Effect::Shows(..));
         require(
             is_right,
             &format!("`{name}` ends with 0, and has not done what it said"),

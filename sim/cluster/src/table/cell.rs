@@ -25,7 +25,7 @@ const QUOTA_BYTES: u64 = 1 << 20;
 /// The size of a cell's files, each of which becomes one blob.
 const FILE_BYTES: usize = 8000;
 /// The words by which a message says that a promise ends.
-const WARNINGS: [&str; 6] = ["ends", "breaks", "will not", "leaves group", "inherit their", "deleted"];
+const WARNINGS: [&str; 5] = ["ends", "breaks", "will not", "inherit their", "deleted"];
 /// The exit codes of a command that declines, as opposed to one that finds the cluster unwell: failed, wrong usage,
 /// partly done, not permitted, and in conflict.
 const REFUSALS: [u8; 5] = [1, 2, 6, 7, 9];
@@ -39,8 +39,8 @@ pub enum Kind {
     Sync,
     /// `place set --survive`: the tree stays readable and writable after the loss of a region.
     Survive,
-    /// Copies by the policy of the tree's own group.
-    GroupPolicy,
+    /// `data set --only` on a tree that has a group of its own.
+    Only,
     /// A rule of `place auto`.
     PlacementRule,
     /// An encrypted subvolume.
@@ -54,7 +54,7 @@ impl Kind {
         Kind::Copies,
         Kind::Sync,
         Kind::Survive,
-        Kind::GroupPolicy,
+        Kind::Only,
         Kind::PlacementRule,
         Kind::Encryption,
         Kind::Quota,
@@ -197,10 +197,10 @@ impl<'b> Cell<'b> {
                 "place set /{name} --group global",
                 "place set {tree} --survive us,eu,ap",
             ],
-            Kind::GroupPolicy => &[
+            Kind::Only => &[
                 "group create {name} --on ap-1",
                 "place set {tree} --group {name}",
-                "data set {tree} --regions eu",
+                "data set {tree} --only eu",
             ],
             Kind::PlacementRule => &["place auto {tree}"],
             Kind::Encryption | Kind::Quota => &[],
@@ -396,7 +396,7 @@ impl<'b> Cell<'b> {
 
     /// Records the files that must survive the loss of `us`, if the cell's promise is about copies.
     pub fn remember_files(&mut self) -> Checked {
-        if matches!(self.kind, Kind::Copies | Kind::Sync | Kind::Survive | Kind::GroupPolicy) {
+        if matches!(self.kind, Kind::Copies | Kind::Sync | Kind::Survive | Kind::Only) {
             self.promised = self.files()?;
         }
         Ok(())

@@ -1,13 +1,15 @@
 //! Keeps the rows of [copies](crate::wire::copies) in line with the policy, the references and the replicators'
 //! reports.
 //!
-//! A blob is written to the bucket of one region, its *origin*. The policies of its group and of its file name further
+//! A blob is written to the bucket of one region, its *origin*. The policies of the volume and of its file name further
 //! regions that need a *copy*. The update that refers to the blob also queues the missing copies as *pending*, so that
 //! no crash can lose the request. Each *direction* (origin and target) has its own queues, and a *slot* is a place in
 //! one. A replicator *claims* pending copies for a while, makes them, and reports the results.
 //!
-//! A copy is *pinned* if a file's own policy has asked for it; it then stays whatever the group's policy says. A region
+//! A copy is *pinned* if a file's own policy has asked for it; it then stays whatever the volume's policy says. A region
 //! that was given up is *suspended*, and its *substitute*, if it has one, gets its copies too.
+//!
+//! A file can leave the volume's regions out. Its blobs are marked so, unless a file without that wish uses them too.
 //!
 //! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. It is
 //! *unadopted* until it has been copied into its origin's bucket. A *tick* is a log entry that continues long work.
@@ -15,23 +17,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use multicast::levels::{BUCKET_GENERATION_LEVEL, ENFORCEMENT_LEVEL, IMPORT_RECORDS_LEVEL, REGISTRY_LEVEL};
+use multicast::levels::{
+    BUCKET_GENERATION_LEVEL, ENFORCEMENT_LEVEL, IMPORT_RECORDS_LEVEL, REGISTRY_LEVEL, VOLUME_POLICY_LEVEL,
+};
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::OpResult;
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::copies::{self, BlobCopies, RegionCopy};
 use crate::rows::history::references;
 use crate::rows::keys::{self, Slot};
 use crate::rows::pieces::pieces_from;
 use crate::rows::sources::Standing;
 use crate::rows::{self, BlobRow};
+use crate::wire::contribution::Rank;
 use crate::wire::copies::{
     BACKFILL, Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue,
     TASKS_MAX,
 };
 use crate::wire::op::XattrCondition;
-use crate::wire::outcome::Done;
+use crate::wire::outcome::{Done, Errno};
 use crate::wire::sources::SourceState;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{Attr, BlobId, BlobRef, InodeId, NodeRef, TimeNs};
@@ -67,7 +72,7 @@ pub(super) enum Reference {
 }
 
 impl Namespace<'_> {
-    /// Sets the group's policy. If its regions change, ticks scan all extents from the beginning.
+    /// Sets the group's copy of the volume's policy. If its regions change, ticks scan all extents from the beginning.
     pub(crate) fn set_data(&mut self, regions: &[u16]) -> OpResult<Done> {
         let before = copies::policy(self.store)?.unwrap_or_default();
         let unscanned = if before.regions == regions {
@@ -148,14 +153,18 @@ impl Namespace<'_> {
                 // A substitute also stands in where a file's own policy names the lost region. And a slice may have
                 // been exempt from that policy so far.
                 let may_be_exempt = self.level >= IMPORT_RECORDS_LEVEL && range.blob.slice().is_some();
-                let ino = keys::number_at(&key, 1)
-                    .map(InodeId)
-                    .filter(|_| has_substitutes || may_be_exempt);
-                let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
-                let own = file
-                    .map(|file| self.inode_policy(&file.attr))
-                    .transpose()?
-                    .unwrap_or_default();
+                // A blob may have been marked while no copy showed that this file uses it too.
+                let is_marked = self.level >= VOLUME_POLICY_LEVEL && self.copies_of(range.blob.id)?.skips_volume;
+                let mut own = InodePolicy::default();
+                if (has_substitutes || may_be_exempt || is_marked)
+                    && let Some(ino) = keys::number_at(&key, 1)
+                    && let Some(file) = self.inode(InodeId(ino))?
+                {
+                    own = self.inode_policy(&file.attr)?;
+                    if !own.skips_volume {
+                        self.mark(range.blob.id, false)?;
+                    }
+                }
                 self.want_copies(&range.blob, &own, Reference::Scanned)?;
             }
         }
@@ -183,8 +192,12 @@ impl Namespace<'_> {
         }
         for (blob, count) in counts {
             // Unpin the copies only if no other extent uses the blob: another file's policy may have pinned them.
-            if references::live(self.store, blob.id)? == count {
+            let is_sole_user = references::live(self.store, blob.id)? == count;
+            if is_sole_user {
                 self.pin(blob.id, |_| false)?;
+            }
+            if is_sole_user || !policy.skips_volume {
+                self.mark(blob.id, policy.skips_volume)?;
             }
             self.want_copies(blob, policy, Reference::Scanned)?;
         }
@@ -200,7 +213,7 @@ impl Namespace<'_> {
         row.attr.set_waits_for_copies(policy.sync > 0);
         self.put_inode(&row)?;
         let name = Bytes::from_static(POLICY_XATTR);
-        if policy.regions.is_empty() {
+        if policy.is_empty() {
             self.remove_xattr(self.now, node, &name)
         } else {
             self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)
@@ -242,24 +255,29 @@ impl Namespace<'_> {
     /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
     /// that `own` names, and forgets those that no policy wants.
     pub(super) fn want_copies(&mut self, blob: &BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+        if how != Reference::Scanned && own.skips_volume {
+            self.mark_unless_volume_wants(blob.id)?;
+        }
         if !self.subject_to_policies(blob, own, how)? {
             return Ok(());
         }
         let source_state = self.state_if_unadopted(blob)?;
         let is_adopting = source_state.is_some_and(|state| state != SourceState::Open);
 
-        let group = copies::policy(self.store)?;
-        if group.is_none() && own.regions.is_empty() && how != Reference::Scanned && !is_adopting {
+        let volume = copies::policy(self.store)?;
+        if volume.is_none() && own.regions.is_empty() && how != Reference::Scanned && !is_adopting {
             return Ok(());
         }
 
-        let (group, origin, known) = (
-            group.unwrap_or_default().regions,
-            blob.id.origin,
-            self.copies_of(blob.id)?,
-        );
+        let volume = volume.unwrap_or_default().regions;
+        let origin = blob.id.origin;
+        let mut known = self.copies_of(blob.id)?;
+        if known.skips_volume && how != Reference::Scanned && !own.skips_volume {
+            known.skips_volume = false;
+            self.put_copies(blob.id, &known)?;
+        }
         let suspensions = copies::suspensions(self.store)?.regions;
-        let named = group.iter().chain(&own.regions).copied();
+        let named = known.applying(&volume).iter().chain(&own.regions).copied();
         // For an extent that only history keeps, `own` is empty. Its pinned copies and its origin then show where the
         // file's policy has wanted it.
         let pinned = known
@@ -299,7 +317,61 @@ impl Namespace<'_> {
         }
 
         self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
-        self.forget_unwanted(blob, &group, &suspensions)
+        self.forget_unwanted(blob, &volume, &suspensions)
+    }
+
+    /// Sets whether a blob leaves the volume's regions out. The caller must then bring its copies in line.
+    fn mark(&mut self, blob: BlobId, skips_volume: bool) -> Result<(), Error> {
+        let mut known = self.copies_of(blob)?;
+        if known.skips_volume == skips_volume {
+            return Ok(());
+        }
+        known.skips_volume = skips_volume;
+        self.put_copies(blob, &known)
+    }
+
+    /// Marks a blob that a file has gained, unless it has a copy that only the volume's policy asks for. Such a copy shows
+    /// that another file uses the blob.
+    fn mark_unless_volume_wants(&mut self, blob: BlobId) -> Result<(), Error> {
+        let volume = copies::policy(self.store)?.unwrap_or_default().regions;
+        let known = self.copies_of(blob)?;
+        let mut unpinned = known
+            .regions
+            .iter()
+            .filter(|copy| !copy.is_pinned && copy.region != blob.origin);
+        if unpinned.any(|copy| volume.contains(&copy.region)) {
+            return Ok(());
+        }
+        self.mark(blob, true)
+    }
+
+    /// Executes [`PolicyChange::Pin`](crate::wire::copies::PolicyChange::Pin) for one page of blobs.
+    pub(super) fn pin_page(&mut self, expected: &[u16], skips_volume: bool, from: Option<BlobId>) -> OpResult<Done> {
+        let policy = copies::policy(self.store)?.unwrap_or_default();
+        if policy.regions != expected || policy.unscanned.is_some() || self.recorder()?.applies_policy {
+            return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
+        }
+
+        let step = self.step_rows.div_ceil(2);
+        let start = from.map(keys::blob).unwrap_or_default();
+        // One blob more than the step takes, which tells where the next step begins.
+        let page = self.store.scan(&[keys::BLOB], &start, step + 1)?;
+        for (at, (key, value)) in page.into_iter().enumerate() {
+            let row: BlobRow = rows::decode(&key, &value)?;
+            let blob = keys::blob_of(&key).ok_or(Error::CorruptRow { key })?;
+            if at == step {
+                return Ok(Done::NextBlob(Some(blob)));
+            }
+            if row.references == 0 {
+                continue;
+            }
+            // A blob that is marked already has not got its copies from this policy.
+            if !self.copies_of(blob)?.skips_volume {
+                self.pin(blob, |copy| copy.is_pinned || expected.contains(&copy.region))?;
+                self.mark(blob, skips_volume)?;
+            }
+        }
+        Ok(Done::NextBlob(None))
     }
 
     /// As `want_copies`, for a slice of a detached file, which its origin's bucket must get too.
@@ -313,17 +385,17 @@ impl Namespace<'_> {
         self.want_copies(slice, own, Reference::Written)
     }
 
-    /// Forgets the copies that neither the regions of the `group`'s policy nor any file's policy ask for. Nothing
+    /// Forgets the copies that neither the regions of the `volume` nor any file's policy ask for. Nothing
     /// watches such a copy, so it must not count if its region is named again.
-    fn forget_unwanted(&mut self, blob: &BlobRef, group: &[u16], suspensions: &Suspensions) -> Result<(), Error> {
-        let is_wanted = |copy: &RegionCopy| copy.is_wanted(blob.id, group, suspensions);
+    fn forget_unwanted(&mut self, blob: &BlobRef, volume: &[u16], suspensions: &Suspensions) -> Result<(), Error> {
+        let known = self.copies_of(blob.id)?;
+        let is_wanted = |copy: &RegionCopy| copy.is_wanted(blob.id, known.applying(volume), suspensions);
 
         // The copies of an unadopted slice may be all that is left of its object, so they stay until a wanted one
         // exists.
         let is_replacement =
             |copy: &RegionCopy| copy.slot.is_none() && is_wanted(copy) && !suspensions.affect(&[copy.region]);
-        let keeps_made =
-            self.state_if_unadopted(blob)?.is_some() && !self.copies_of(blob.id)?.regions.iter().any(is_replacement);
+        let keeps_made = self.state_if_unadopted(blob)?.is_some() && !known.regions.iter().any(is_replacement);
         let stays = |copy: &RegionCopy| is_wanted(copy) || (keeps_made && copy.slot.is_none());
 
         self.want_no_copies(blob.id, |copy| !stays(copy))
@@ -339,7 +411,8 @@ impl Namespace<'_> {
 
     /// Forgets the copies of a blob that has lost its last reference here. Its collector deletes it from every bucket.
     pub(super) fn forget_copies(&mut self, blob: BlobId) -> Result<(), Error> {
-        self.want_no_copies(blob, |_| true)
+        self.want_no_copies(blob, |_| true)?;
+        self.mark(blob, false)
     }
 
     /// Requests the copies again that the region `target` has lost.
@@ -546,8 +619,8 @@ impl Namespace<'_> {
         }
         // Copies of the slice may have been kept only until there was this one.
         if copy.task.blob.slice().is_some() {
-            let group = copies::policy(self.store)?.unwrap_or_default().regions;
-            self.forget_unwanted(&copy.task.blob, &group, &copies::suspensions(self.store)?.regions)?;
+            let volume = copies::policy(self.store)?.unwrap_or_default().regions;
+            self.forget_unwanted(&copy.task.blob, &volume, &copies::suspensions(self.store)?.regions)?;
         }
         self.change_backlog(direction, |backlog| {
             backlog.copied += 1;
@@ -661,7 +734,7 @@ impl Namespace<'_> {
 
     fn put_copies(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
         let key = keys::copies(blob);
-        if known.regions.is_empty() {
+        if known.regions.is_empty() && !known.skips_volume {
             self.remove(&key)
         } else {
             self.put(key, rows::encode(known))

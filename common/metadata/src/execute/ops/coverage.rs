@@ -8,8 +8,8 @@
 //! the update pass, and records the inode as [`Uncovered`]. None of the group's promises is reported as kept until the
 //! sender or the *steward*, the task that enforces policies on trees, has given the inode its policy.
 //!
-//! A *guest* is an inode that comes from another group and keeps its home there. It also needs the regions of the
-//! policy of the directory's group.
+//! A *guest* is an inode that comes from another group and keeps its home there. Up to level 8 groups could have
+//! different policies, so a guest also needs the regions of the policy of the directory's group.
 
 use multicast::levels::ENFORCEMENT_LEVEL;
 use multicast::safeguard::Safeguard;
@@ -23,7 +23,7 @@ use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::compaction::logged_file;
 use crate::rows::{self, copies, keys};
 use crate::wire::contribution::{Coverage, Facts, Protection, Rank};
-use crate::wire::copies::{Direction, PendingCopy, PolicyChange, Uncovered};
+use crate::wire::copies::{Direction, InodePolicy, PendingCopy, PolicyChange, Uncovered};
 use crate::wire::op::{FsOp, RenameMode};
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::{Attr, FileKind, NodeRef};
@@ -82,6 +82,11 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
         .filter(|entrance| matches!(entrance.node.kind, FileKind::File | FileKind::Directory))
 }
 
+/// Whether an inode with the policy `own` is kept wherever its directory's policy asks.
+fn meets(own: &InodePolicy, wanted: &InodePolicy) -> bool {
+    own.covers(wanted) && (wanted.skips_volume || !own.skips_volume)
+}
+
 impl Namespace<'_> {
     /// Changes the group's policy or its suspended regions by compare-and-set, adds or removes `Uncovered` records, or
     /// records a source's state or a change of bucket.
@@ -107,6 +112,11 @@ impl Namespace<'_> {
                 self.put(keys::uncovered(entry), rows::encode(entry))?;
                 Ok(Done::Nothing)
             }
+            PolicyChange::Pin {
+                expected,
+                skips_volume,
+                from,
+            } => self.pin_page(expected, *skips_volume, *from),
             PolicyChange::Covered(entries) => {
                 entries
                     .iter()
@@ -204,14 +214,14 @@ impl Namespace<'_> {
     fn is_covered(&self, attr: &Attr, entry: &Uncovered) -> Result<bool, Error> {
         let wanted = self.inode_policy(&self.owned_inode(entry.parent.ino)?.attr)?;
         if attr.home == self.group {
-            return Ok(wanted.regions.is_empty() || self.inode_policy(attr)?.covers(&wanted));
+            return Ok(meets(&self.inode_policy(attr)?, &wanted));
         }
 
         // The inode is in another group, which has sent its policies with its contribution.
         let reported = self.command.protection.inodes.iter().find(|(ino, _)| *ino == attr.ino);
         let Coverage { own, of_group } = reported.map(|(_, coverage)| coverage.clone()).unwrap_or_default();
         let has_region = |region: &u16| own.regions.contains(region) || of_group.contains(region);
-        Ok(own.covers(&wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
+        Ok(meets(&own, &wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
     }
 
     /// The regions of this group's own policy.

@@ -152,7 +152,7 @@ impl Namespace<'_> {
         }
 
         let inherited = self.inode_policy(&self.owned_inode(node.ino)?.attr)?;
-        let wanted = inherited.union(&self.inode_policy(old)?);
+        let wanted = self.inode_policy(old)?.union(&inherited);
         if wanted != inherited {
             self.put_inode_policy(node, &wanted)?;
             self.protect_slices(&self.owned_inode(node.ino)?.attr, 0)?;

@@ -259,7 +259,11 @@ fn with_exempt_import() -> Scene {
 }
 
 fn set_file_policy(scene: &mut Scene, sync: u8) {
-    let policy = InodePolicy { regions: vec![2], sync };
+    let policy = InodePolicy {
+        regions: vec![2],
+        sync,
+        skips_volume: false,
+    };
     let node = scene.file().unwrap();
     scene.submit(&FsOp::SetInodeData { node, policy, from: 0 }).unwrap();
 }

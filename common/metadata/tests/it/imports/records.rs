@@ -99,6 +99,7 @@ fn set_policy(scene: &mut Scene, node: NodeRef, regions: &[u16], sync: u8) {
     let policy = InodePolicy {
         regions: regions.to_vec(),
         sync,
+        skips_volume: false,
     };
     scene.submit(&FsOp::SetInodeData { node, policy, from: 0 }).unwrap();
 }

@@ -398,6 +398,7 @@ pub fn take_directories(outcome: &mut Outcome) -> Vec<Attr> {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::NextBlob(_)
             | Done::Account(..)
             | Done::Ledger(_)
             | Done::Moved(_)

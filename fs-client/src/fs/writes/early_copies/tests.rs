@@ -65,6 +65,7 @@ impl Setup {
                 &InodePolicy {
                     regions: vec![0, 1, 2],
                     sync: 1,
+                    skips_volume: false,
                 },
             )
             .await
@@ -226,6 +227,7 @@ fn blob_from_the_only_other_region_is_copied_into_the_own_bucket() {
         let policy = |sync| InodePolicy {
             regions: vec![0, 1],
             sync,
+            skips_volume: false,
         };
         setup.fs.writes().set_inode_policy(node, &policy(0)).await.unwrap();
         setup.fail(&[0], Some(Fault::Deny));

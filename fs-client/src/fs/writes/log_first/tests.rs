@@ -213,6 +213,7 @@ async fn file_whose_upload_has_failed_enters_another_log_only_if_all_regions_may
     let far = InodePolicy {
         regions: vec![1],
         sync: 0,
+        skips_volume: false,
     };
     writer.writes().set_inode_policy(files[FILES - 1], &far).await.unwrap();
     assert_eq!(rename().await, Ok(()));

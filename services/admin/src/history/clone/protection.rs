@@ -23,7 +23,6 @@ use metadata::wire::registry::{Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use super::Job;
-use crate::history::replaced::Replaced;
 use crate::history::tree_copy::{COPY, Successor, Totals};
 use crate::promises::{Audit, Enforcer, relocated};
 use crate::spread::vital_region;
@@ -46,22 +45,14 @@ impl Job<'_> {
             .chain((self.plan.source == self.plan.target).then_some(successor.source))
     }
 
-    /// Announces the subtrees that the copy takes out of their groups. This waits for the built copy, because only its
-    /// walk has seen the placement of every directory of the source.
-    pub(super) async fn confirm_changes_of_group(&self, replaced: &Replaced, totals: &Totals) -> Result {
-        let changes = replaced.changes_of_group(&totals.successors, self.cluster);
-        self.progress.confirm(changes).await
-    }
-
-    /// Protects the copy in each staging directory. Each directory is paired with the group whose policy its copy must
-    /// adopt, if any.
-    pub(super) async fn protect(&self, staging_dirs: &[(NodeRef, Option<GroupId>)], totals: &Totals) -> Result {
+    /// Protects the copy in each staging directory.
+    pub(super) async fn protect(&self, staging_dirs: &[NodeRef], totals: &Totals) -> Result {
         let trees = self.client.fs().trees();
         self.pass_intents(&totals.successors).await?;
         self.pass_rules(&totals.successors).await?;
 
         let registry = trees.registry().await.map_err(client_failure)?;
-        for (staging_dir, group) in staging_dirs {
+        for staging_dir in staging_dirs {
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             // A copy without an intent of its own must follow the intent of the tree around it.
             if let Some(outer) = copy
@@ -77,12 +68,6 @@ impl Job<'_> {
 
             // Look the copy up again, because enforcing an intent may have moved it to another group.
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
-            if let Some(group) = group {
-                trees
-                    .adopt_group_policy(copy.attr.node(), *group)
-                    .await
-                    .map_err(client_failure)?;
-            }
             if totals.has_sync {
                 self.enforcer().await_synced(&copy).await?;
             }

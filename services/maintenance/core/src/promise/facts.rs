@@ -120,6 +120,24 @@ impl Facts {
             .map(|(id, _)| *id)
     }
 
+    /// The groups that lack a region of the volume's policy, which is that of `global`.
+    #[must_use]
+    pub fn groups_short_of_volume(&self) -> Vec<GroupId> {
+        let global = self.groups.get(&GroupId::GLOBAL);
+        let Some(volume) = global.and_then(|global| global.obligations.as_ref()) else {
+            return Vec::new();
+        };
+        let mut short = Vec::new();
+        for (id, group) in &self.groups {
+            if let Some(owed) = &group.obligations
+                && volume.policy.iter().any(|region| !owed.policy.contains(region))
+            {
+                short.push(*id);
+            }
+        }
+        short
+    }
+
     /// Whether copies in these regions are left when the bucket in `host` is lost.
     #[must_use]
     pub fn outlives_bucket(&self, regions: &[u16], host: u16) -> bool {

@@ -105,6 +105,7 @@ impl Promise {
             policy: InodePolicy {
                 regions: regions.to_vec(),
                 sync: 0,
+                skips_volume: false,
             },
             survives: Vec::new(),
             groups: [group].into(),

@@ -1,0 +1,100 @@
+//! A directory of `data set --only` leaves the volume's regions out.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::{holders, json, refusal, write_blob};
+use crate::common::cluster::{Cluster, Options, eventually};
+
+/// A volume that is copied to `eu`, with `/us/private`, which is copied only to `ap`.
+fn cluster_with_private_tree() -> Cluster {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::create_dir_all(cluster.path("us", "us/private/deep")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    cluster.globalfs_ok(&["data", "set", "/us/private", "--only", "ap"]);
+    cluster.sync_all();
+    cluster
+}
+
+fn regions_in_effect(cluster: &Cluster, path: &str) -> Vec<String> {
+    let info = json(cluster, &format!("info {path}")).1;
+    let regions = info["in_effect"]["regions"].as_array().unwrap().iter();
+    regions
+        .map(|kept| kept["region"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[test]
+fn no_placement_and_no_command_above_copies_the_tree_elsewhere() {
+    let cluster = cluster_with_private_tree();
+    let (_, old) = write_blob(&cluster, "us/private/deep/old");
+    let (_, beside) = write_blob(&cluster, "us/beside");
+
+    cluster.globalfs_ok(&["place", "set", "/us/private", "--group", "eu"]);
+    cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
+    let said = cluster.globalfs_ok(&["data", "set", "/", "--regions", "us,eu", "--sync", "1"]);
+    assert!(said.contains("--only: /us/private"), "{said}");
+    cluster.sync_all();
+    let (_, new) = write_blob(&cluster, "us/private/deep/new");
+
+    assert_eq!(holders(&cluster, &old), ["us", "ap"]);
+    assert_eq!(holders(&cluster, &new), ["us", "ap"]);
+    assert_eq!(holders(&cluster, &beside), ["us", "eu"]);
+    let only = json!({ "regions": [{ "region": "ap", "from": ["/us/private"] }], "only": true });
+    assert_eq!(json(&cluster, "info /us/private/deep/new").1["in_effect"], only);
+    assert_eq!(json(&cluster, "explain /us/private/deep/next").1["in_effect"], only);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+
+    let said = cluster.globalfs_ok(&["data", "set", "/us/private", "--regions", "ap"]);
+    assert!(said.contains("/us/private --only ap"), "{said}");
+    assert_eq!(holders(&cluster, &old), ["us", "eu", "ap"]);
+    assert_eq!(refusal(&cluster, "data set / --only us").0, 2);
+}
+
+#[test]
+fn renames_and_links_follow_the_new_place() {
+    let cluster = cluster_with_private_tree();
+    let path = |path: &str| cluster.path("us", path);
+    let (_, leaving) = write_blob(&cluster, "us/private/deep/leaving");
+    let (_, linked) = write_blob(&cluster, "us/private/linked");
+    fs::create_dir(path("us/entering")).unwrap();
+
+    fs::rename(path("us/private/deep"), path("us/left")).unwrap();
+    fs::rename(path("us/entering"), path("us/private/entered")).unwrap();
+    fs::hard_link(path("us/private/linked"), path("us/link")).unwrap();
+    let (_, entered) = write_blob(&cluster, "us/private/entered/file");
+
+    assert_eq!(holders(&cluster, &entered), ["us", "ap"]);
+    assert_eq!(holders(&cluster, &leaving), ["us", "eu", "ap"]);
+    eventually("the linked file to follow the volume", || {
+        (regions_in_effect(&cluster, "/us/link") == ["eu", "ap"]).then_some(())
+    });
+    cluster.globalfs_ok(&["data", "set", "/us/private", "--only", "ap"]);
+    assert_eq!(holders(&cluster, &linked), ["us", "eu", "ap"]);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+}
+
+#[test]
+fn history_and_a_restore_stay_within_the_regions() {
+    let cluster = cluster_with_private_tree();
+    let (content, blob) = write_blob(&cluster, "us/private/deep/file");
+    cluster.globalfs_ok(&["data", "set", "/", "--none"]);
+    cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
+    fs::remove_dir_all(cluster.path("us", "us/private")).unwrap();
+
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    assert_eq!(holders(&cluster, &blob), ["us", "ap"]);
+
+    cluster.globalfs_ok(&["restore", "/us/private", "--from", "before"]);
+    cluster.sync_all();
+    assert!(fs::read(cluster.path("us", "us/private/deep/file")).unwrap() == content);
+    let (_, new) = write_blob(&cluster, "us/private/deep/new");
+    assert_eq!(holders(&cluster, &blob), ["us", "ap"]);
+    assert_eq!(holders(&cluster, &new), ["us", "ap"]);
+
+    // A clone elsewhere is under the volume's policy, like any file there.
+    cluster.globalfs_ok(&["clone", "/us/private", "/us/public"]);
+    assert_eq!(holders(&cluster, &new), ["us", "eu", "ap"]);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+}
