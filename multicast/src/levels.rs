@@ -129,3 +129,5 @@ pub const BUCKET_GENERATION_LEVEL: Level = Level(9);
 pub const UNREGISTERED_LEVEL: Level = Level(9);
 /// Every group has the volume's data policy, and an inode's policy can leave the volume's regions out.
 pub const VOLUME_POLICY_LEVEL: Level = Level(9);
+/// A file whose contents are only in its group's log does not move to another group.
+pub const LOGGED_STAYS_LEVEL: Level = Level(9);

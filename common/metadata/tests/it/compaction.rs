@@ -284,8 +284,27 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
 }
 
 #[test]
-fn logged_file_keeps_its_writers_region_through_a_move_and_an_append() {
+fn logged_file_stays_in_its_group_until_it_is_uploaded() {
     let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![log_first(0, 5000)]).unwrap();
+    let moving = FsOp::MoveInode {
+        parent: ROOT,
+        name: name("f"),
+        node: file,
+        to: GroupId(1),
+    };
+    assert!(cluster.submit(S, &moving).is_err());
+    assert_eq!(logged(&cluster, GroupId(1)), None);
+
+    let upload = rewrite_all(&cluster, file, 1);
+    assert_eq!(moved(&mut cluster, upload), 5000);
+    cluster.submit(S, &moving).unwrap();
+}
+
+#[test]
+fn logged_file_keeps_its_writers_region_through_a_move_at_level_8_and_an_append() {
+    let (mut cluster, file) = with_file();
+    cluster.level = multicast::Level(8);
     cluster.write(S, file, vec![log_first(3, 5000)]).unwrap();
     let record = logged(&cluster, file.home).unwrap();
     cluster

@@ -19,6 +19,7 @@ use futures::future::join_all;
 use metadata::wire::compaction::TAIL_BYTES_MAX;
 use metadata::wire::op::Change;
 use metadata::wire::types::{InodeId, NodeRef};
+use multicast::levels::LOGGED_STAYS_LEVEL;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -150,35 +151,23 @@ impl Writes<'_> {
         }
     }
 
-    /// Uploads a file now if it is still only in the log, and a rename into `to` would move it to another group. That
-    /// group's log may reach regions in which the file may not be. Fails with `EXDEV` if the upload fails, so that the
-    /// program copies the file.
+    /// Uploads a file now if it is still only in the log, and a rename into `to` should move it to another group. Its own
+    /// group would keep it otherwise, because the other's log may reach regions in which the file may not be.
     pub(in crate::fs) async fn fold_before_rename(self, node: NodeRef, to: NodeRef) -> FsResult<()> {
         let log_first = self.state.log_first.as_ref();
         if node.home == to.home || !log_first.is_some_and(|log_first| log_first.awaits_upload(node.ino)) {
             return Ok(());
         }
         let region = self.local_region().map_err(|error| log_errno(&error))?;
-        if self.may_be_everywhere(node, region).await {
-            return Ok(());
-        }
-
         let Some(error) = self.fold_own(vec![node], region).await.error else {
             return Ok(());
         };
-        tracing::warn!(ino = node.ino.0, %error, "cannot upload a small file, which must precede its rename into another group");
-        Err(Errno::EXDEV)
-    }
-
-    /// Whether each region in use is the writer's, or one of the file's policy. False in doubt.
-    async fn may_be_everywhere(self, mut node: NodeRef, origin: u16) -> bool {
-        let Some(blobs) = &self.fs.blobs else { return false };
-        let Ok(layout) = self.layout(&mut node, 0).await else {
-            return false;
-        };
-        let suspensions = self.state.suspensions.read();
-        let mut regions = blobs.store.status().into_iter().map(|bucket| bucket.region.0);
-        regions.all(|region| region == origin || layout.regions.contains(&region) || suspensions.affect(&[region]))
+        tracing::warn!(ino = node.ino.0, %error, "cannot upload a small file before its rename, so it does not move to another group");
+        // Until an upgrade is finished, the group would let it move. `EXDEV` makes the program copy the file.
+        if self.fs.volume.level(node.home) < LOGGED_STAYS_LEVEL {
+            return Err(Errno::EXDEV);
+        }
+        Ok(())
     }
 
     /// Folds files that this mount has written in `region`.

@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use multicast::ids::GroupId;
-use multicast::levels::{ABSENCE_LEVEL, IMPORT_RECORDS_LEVEL};
+use multicast::levels::{ABSENCE_LEVEL, IMPORT_RECORDS_LEVEL, LOGGED_STAYS_LEVEL};
 
 use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, note};
+use crate::rows::compaction::logged_file;
 use crate::rows::store::Row;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::TAIL_ROWS_MAX;
@@ -94,6 +95,10 @@ impl Namespace<'_> {
     /// True if an inode can move with `names` of its names, whatever the size of its contents.
     pub(super) fn is_movable(&self, row: &InodeRow, names: usize) -> Result<bool, Error> {
         let attr = &row.attr;
+        // Only this group's log is known to stay within the regions that may have the file.
+        if self.level >= LOGGED_STAYS_LEVEL && logged_file(self.store, attr.ino)?.is_some() {
+            return Ok(false);
+        }
         // A name that the move does not update would point to the old home, and a deferred delete does not move.
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0

@@ -3,7 +3,7 @@
 //! To save the wait for an upload, such a file may be committed as one [tail](crate::wire::compaction), that is, as
 //! inline bytes in the log. It is uploaded moments later, and must then be stored as if its writer had uploaded it.
 //!
-//! The uploader may be in another region, and the file in another group by then. So a [`LoggedFile`] names the writer's
+//! The uploader may be in another region, and below level 9 the file may be in another group by then. So a [`LoggedFile`] names the writer's
 //! region until the upload, and only a rewrite that has taken this region into account may move the tail.
 //!
 //! History saves each replaced row as a *past row*, and *stamps* rows with the moment of their last change. If it saved

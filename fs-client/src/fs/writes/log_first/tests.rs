@@ -10,7 +10,6 @@ use bytes::Bytes;
 use client_core::content::Source;
 use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{BlobStore, Bucket, Direct, Region, StoreLimits};
-use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{NewNode, RenameMode};
 use multicast::ids::GroupId;
 
@@ -195,26 +194,17 @@ async fn file_is_uploaded_before_a_rename_takes_it_into_another_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn file_whose_upload_has_failed_enters_another_log_only_if_all_regions_may_have_it() {
+async fn file_whose_upload_has_failed_stays_in_its_group_when_it_is_renamed() {
     let (world, writer, other) = with_second_group().await;
     let files = unpack(&writer).await;
     world.faults.always(Operation::Put, Some(Fault::Deny));
     writer.writes().finish_folds().await;
 
     let name = Bytes::from((FILES - 1).to_string());
-    let rename = async || {
-        writer
-            .names()
-            .rename((ROOT, &name), (other, &name), RenameMode::Replace)
-            .await
-    };
-    assert_eq!(rename().await, Err(Errno::EXDEV));
-
-    let far = InodePolicy {
-        regions: vec![1],
-        sync: 0,
-        skips_volume: false,
-    };
-    writer.writes().set_inode_policy(files[FILES - 1], &far).await.unwrap();
-    assert_eq!(rename().await, Ok(()));
+    let names = writer.names();
+    names
+        .rename((ROOT, &name), (other, &name), RenameMode::Replace)
+        .await
+        .unwrap();
+    assert_eq!(names.lookup(other, &name).await.unwrap().home, files[FILES - 1].home);
 }
