@@ -37,6 +37,8 @@ pub fn inherited(top: NodeRef, path: &str, outer: Option<&Intent>) -> Intent {
 /// was gone: `last` is the intent for its path, and `outer` that of the tree around it.
 #[must_use]
 pub fn revived(mut intent: Intent, last: Option<&Intent>, outer: Option<&Intent>) -> Intent {
+    // A tree that leaves the volume's regions out gains none from its surroundings either.
+    let outer = if intent.policy.skips_volume { None } else { outer };
     let around = inherited(intent.top, &intent.path, outer);
     for other in last.into_iter().chain([&around]) {
         intent.policy = intent.policy.union(&other.policy);

@@ -6,7 +6,7 @@
 //! The rule: while the tree is walked, the file only gains. Afterwards the other trees with an intent are searched for
 //! its names, and it loses only what none of them asks for. An interruption at any point leaves it too much, and never
 //! too little. Directories without an intent follow the volume's policy and cannot be searched, so the file leaves the
-//! volume's regions out only if the walk has met all its names.
+//! volume's regions out only if all its names were met in trees that do so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ struct LinkedFile {
     node: NodeRef,
     /// What the names that were found so far ask for.
     wanted: InodePolicy,
-    /// The number of its names that the walk has met.
+    /// The number of its names that were met in the changed tree, or in others that leave the volume's regions out.
     names_met: u32,
 }
 
@@ -52,6 +52,7 @@ impl WeakenedLinks {
     fn note_elsewhere(&self, ino: InodeId, policy: &InodePolicy) {
         if let Some(file) = self.0.lock().get_mut(&ino) {
             file.wanted = file.wanted.union(policy);
+            file.names_met += u32::from(policy.skips_volume);
         }
     }
 
@@ -63,9 +64,11 @@ impl WeakenedLinks {
         self.0.lock().is_empty()
     }
 
-    /// Whether a name below this policy would keep any file from losing something.
-    fn is_any_short_of(&self, policy: &InodePolicy) -> bool {
-        self.0.lock().values().any(|file| !file.wanted.covers(policy))
+    /// Whether a name below this policy would keep any file from losing something, or let it leave the volume's regions out.
+    fn is_any_affected_by(&self, policy: &InodePolicy) -> bool {
+        let files = self.0.lock();
+        let mut wanted = files.values().map(|file| &file.wanted);
+        wanted.any(|wanted| !wanted.covers(policy) || (wanted.skips_volume && policy.skips_volume))
     }
 }
 
@@ -90,7 +93,7 @@ impl TreeChange<'_> {
             unsearched.retain(|intent| {
                 let top = intent.top.ino;
                 let is_known = skipped.contains(&top) || searched.get(&top) == Some(&intent.policy);
-                !is_known && links.is_any_short_of(&intent.policy)
+                !is_known && links.is_any_affected_by(&intent.policy)
             });
             if unsearched.is_empty() {
                 break;

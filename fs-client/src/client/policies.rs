@@ -9,15 +9,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use client_core::intents::{self, is_inside};
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::Intent;
-use metadata::wire::types::FileKind;
+use metadata::wire::types::{FileKind, NodeRef};
 use parking_lot::Mutex;
 
 use super::links::WeakenedLinks;
 use super::paths::root;
 use super::{Client, TreeChange};
+use crate::errno::Errno;
 use crate::error::Result;
 use crate::fs::{Visit, Walk};
 
@@ -33,9 +35,9 @@ enum Reach {
 }
 
 impl Reach {
-    /// What a nested tree lets through.
-    fn of(nested: &Intent) -> Reach {
-        if nested.policy.skips_volume {
+    /// What a nested tree lets through. If it has the same policy as the `changed` tree, it has no wish of its own.
+    fn of(nested: &Intent, changed: &Intent) -> Reach {
+        if nested.policy.skips_volume && nested.policy != changed.policy {
             Reach::Confined
         } else if intents::is_shielded(nested) {
             Reach::Shielded
@@ -43,6 +45,14 @@ impl Reach {
             Reach::Whole
         }
     }
+}
+
+/// The directory of an inode that a change visits.
+#[derive(Clone)]
+struct Parent {
+    node: NodeRef,
+    path: Arc<str>,
+    reach: Reach,
 }
 
 impl Client {
@@ -102,8 +112,8 @@ impl TreeChange<'_> {
     ) -> Result<u64> {
         let fs = &self.client.fs;
         let top = self.top.attr.node();
-        let old = self.intent();
-        self.rewrite(&old, intents::with_policy(&old, change(&old.policy)))
+        let old = &self.intent();
+        self.rewrite(old, intents::with_policy(old, change(&old.policy)))
             .await?;
 
         // If the change clears a directory's policy, the top is cleared last. After an interruption, the top's policy
@@ -112,12 +122,11 @@ impl TreeChange<'_> {
         // A second walk then finds the entries that were created in the top meanwhile. It skips those in this set.
         let visited_children = &Mutex::new(BTreeSet::new());
         let links = &WeakenedLinks::default();
-        // A visit's context is its directory's path, and how much of the change reaches that directory. A visit returns
-        // the context for the inode's entries, or `None` to skip them.
-        let set = |visit: Visit<(Arc<str>, Reach)>| async move {
+        // A visit returns the context for the inode's entries, or `None` to skip them.
+        let set = |visit: Visit<Parent>| async move {
             let Visit { node, depth, .. } = visit;
-            let (parent_path, parent_reach) = &visit.above;
-            let path = visit.path_in(parent_path);
+            let parent = &visit.above;
+            let path = visit.path_in(&parent.path);
             if is_cleared && depth == 0 {
                 // Both walks only pass through the top, which is cleared between them.
                 return Ok(Some(visit.above));
@@ -135,7 +144,9 @@ impl TreeChange<'_> {
             {
                 nested = None;
             }
-            let reach = nested.map_or(Reach::Whole, Reach::of).max(*parent_reach);
+            let reach = nested
+                .map_or(Reach::Whole, |nested| Reach::of(nested, old))
+                .max(parent.reach);
             let next = |old: &InodePolicy| self.policy_within(reach, old, change(old));
             if let Some(nested) = nested {
                 let nested = Intent {
@@ -159,10 +170,26 @@ impl TreeChange<'_> {
             }
             self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;
-            Ok(Some((path.into(), reach)))
+
+            // The inode may have been renamed out of the tree since it was listed. Nobody would mend it there.
+            let has_left_volume = policy.skips_volume && !present.skips_volume;
+            if has_left_volume && depth > 0 && !self.is_still_confined(parent.node, &visit.name, node).await? {
+                fs.writes().set_inode_policy(node, &present).await?;
+                return Ok(None);
+            }
+            Ok(Some(Parent {
+                node,
+                path: path.into(),
+                reach,
+            }))
         };
 
-        let start = (top, (Arc::from(self.top.path.as_str()), Reach::Whole));
+        let above_top = Parent {
+            node: top,
+            path: self.top.path.as_str().into(),
+            reach: Reach::Whole,
+        };
+        let start = (top, above_top);
         let done = fs.trees().walk(Walk::CONTENTS, start.clone(), set, &mut report).await?;
         // Later this also has the other trees that are reopened.
         let reached = self.rewritten();
@@ -176,6 +203,16 @@ impl TreeChange<'_> {
             self.weaken_links(links, &reached).await?;
         }
         Ok(done)
+    }
+
+    /// Whether `node` still has this name in `dir`, and that still leaves the volume's regions out.
+    async fn is_still_confined(&self, dir: NodeRef, name: &Bytes, node: NodeRef) -> Result<bool> {
+        let fs = &self.client.fs;
+        match fs.names().lookup(dir, name).await {
+            Ok(found) if found.ino == node.ino => Ok(fs.writes().inode_policy(dir).await?.skips_volume),
+            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     /// The policy that an inode gets when the command asks to change `old` to `new`.

@@ -53,26 +53,73 @@ fn no_placement_and_no_command_above_copies_the_tree_elsewhere() {
 }
 
 #[test]
-fn renames_and_links_follow_the_new_place() {
+fn renames_and_links_never_take_copies_away_or_widen_the_tree() {
     let cluster = cluster_with_private_tree();
     let path = |path: &str| cluster.path("us", path);
     let (_, leaving) = write_blob(&cluster, "us/private/deep/leaving");
     let (_, linked) = write_blob(&cluster, "us/private/linked");
-    fs::create_dir(path("us/entering")).unwrap();
+    let (_, staying) = write_blob(&cluster, "us/private/staying");
+    write_blob(&cluster, "us/outsider");
 
+    for refused in [
+        fs::rename(path("us/outsider"), path("us/private/entered")),
+        fs::hard_link(path("us/outsider"), path("us/private/entered")),
+    ] {
+        assert_eq!(refused.unwrap_err().kind(), std::io::ErrorKind::CrossesDevices);
+    }
     fs::rename(path("us/private/deep"), path("us/left")).unwrap();
-    fs::rename(path("us/entering"), path("us/private/entered")).unwrap();
     fs::hard_link(path("us/private/linked"), path("us/link")).unwrap();
-    let (_, entered) = write_blob(&cluster, "us/private/entered/file");
 
-    assert_eq!(holders(&cluster, &entered), ["us", "ap"]);
     assert_eq!(holders(&cluster, &leaving), ["us", "eu", "ap"]);
     eventually("the linked file to follow the volume", || {
         (regions_in_effect(&cluster, "/us/link") == ["eu", "ap"]).then_some(())
     });
     cluster.globalfs_ok(&["data", "set", "/us/private", "--only", "ap"]);
     assert_eq!(holders(&cluster, &linked), ["us", "eu", "ap"]);
+
+    fs::create_dir(path("us/archive")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/archive", "--regions", "eu"]);
+    cluster.sync_all();
+    fs::rename(path("us/private"), path("us/archive/private")).unwrap();
+    assert_eq!(holders(&cluster, &staying), ["us", "ap"]);
     cluster.globalfs_ok(&["fsck", "--online"]);
+}
+
+#[test]
+fn parts_of_a_tree_follow_it_in_and_out() {
+    let cluster = cluster_with_private_tree();
+    let set = |arguments: &str| assert_eq!(json(&cluster, &format!("data set {arguments}")).0, Some(0));
+    set("/us/private/deep --none");
+    assert_eq!(regions_in_effect(&cluster, "/us/private/deep"), ["ap"]);
+    set("/us/private --none");
+    assert_eq!(regions_in_effect(&cluster, "/us/private/deep"), ["eu"]);
+
+    fs::create_dir(cluster.path("us", "us/other")).unwrap();
+    write_blob(&cluster, "us/other/file");
+    fs::hard_link(
+        cluster.path("us", "us/other/file"),
+        cluster.path("us", "us/private/link"),
+    )
+    .unwrap();
+    set("/us/other --only ap");
+    assert_eq!(regions_in_effect(&cluster, "/us/other/file"), ["eu", "ap"]);
+    set("/us/private --only ap");
+    assert_eq!(regions_in_effect(&cluster, "/us/other/file"), ["ap"]);
+}
+
+#[test]
+fn clone_into_the_tree_leaves_a_snapshot_its_copies() {
+    let cluster = cluster_with_private_tree();
+    let (_, blob) = write_blob(&cluster, "us/old");
+    assert_eq!(holders(&cluster, &blob), ["us", "eu"]);
+    cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
+    fs::remove_file(cluster.path("us", "us/old")).unwrap();
+
+    cluster.globalfs_ok(&["clone", "/us/old", "/us/private/peek", "--from", "before"]);
+    cluster.globalfs_ok(&["data", "set", "/us/private", "--only", "ap"]);
+    super::await_copies(&cluster);
+    cluster.globalfs_ok(&["data", "trim", "eu"]);
+    assert_eq!(holders(&cluster, &blob), ["us", "eu", "ap"]);
 }
 
 #[test]
@@ -93,8 +140,14 @@ fn history_and_a_restore_stay_within_the_regions() {
     assert_eq!(holders(&cluster, &blob), ["us", "ap"]);
     assert_eq!(holders(&cluster, &new), ["us", "ap"]);
 
-    // A clone elsewhere is under the volume's policy, like any file there.
-    cluster.globalfs_ok(&["clone", "/us/private", "/us/public"]);
+    fs::create_dir(cluster.path("us", "eu/archive")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/eu/archive", "--regions", "eu"]);
+    cluster.globalfs_ok(&["clone", "/us", "/eu/archive/us"]);
+    assert_eq!(regions_in_effect(&cluster, "/eu/archive/us/private/deep/new"), ["ap"]);
+    assert_eq!(holders(&cluster, &new), ["us", "ap"]);
+
+    // A part that is cloned out of the tree is under the volume's policy, like a copy.
+    cluster.globalfs_ok(&["clone", "/us/private/deep", "/us/public"]);
     assert_eq!(holders(&cluster, &new), ["us", "eu", "ap"]);
     cluster.globalfs_ok(&["fsck", "--online"]);
 }

@@ -57,11 +57,9 @@ impl<'a> Trees<'a> {
 
             let admitted = async {
                 self.check_surviving_trees(node, to).await?;
+                self.check_only_border(node, from, to).await?;
                 if !self.adopt_directory_policy(node, from, to, replaced).await? {
                     self.record_uncovered(node, to).await?;
-                }
-                if let Some(from) = from {
-                    self.leave_volume_out(node, from, to, replaced).await?;
                 }
                 Ok(())
             };
@@ -138,7 +136,7 @@ impl<'a> Trees<'a> {
 
     /// Fails as the rename would if `node` cannot replace `replaced`. The contents must not be copied to other regions
     /// for a rename that is bound to fail.
-    pub(super) async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
+    async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
         let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else {
             return Ok(());
         };
@@ -210,6 +208,14 @@ impl<'a> Trees<'a> {
             .unwrap_or_default();
 
         let extend = |Visit { node, .. }| async move {
+            // A tree of `--only` gains no regions from its surroundings, but a file's further name may ask for them.
+            if registry
+                .intent(node.ino)
+                .is_some_and(|intent| intent.policy.skips_volume)
+                && (node.kind == FileKind::Directory || self.fs.attrs().attr(node).await?.nlink == 1)
+            {
+                return Ok(None);
+            }
             if wanted.sync > 0 && !groups.lock().contains(&node.home) {
                 self.check_replicas(node.home, wanted).await?;
             }
@@ -274,7 +280,10 @@ impl<'a> Trees<'a> {
     async fn widen_intent(self, top: InodeId, wanted: &InodePolicy) -> Result<()> {
         loop {
             let registry = self.registry().await?;
-            let Some(old) = registry.intent(top).filter(|old| !old.policy.covers(wanted)) else {
+            let Some(old) = registry
+                .intent(top)
+                .filter(|old| !old.policy.skips_volume && !old.policy.covers(wanted))
+            else {
                 return Ok(());
             };
 

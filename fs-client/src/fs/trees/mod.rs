@@ -3,7 +3,7 @@
 //! * `walk` visits all inodes of a tree.
 //! * `registry` reads and writes the *intents*, which record the protection that was asked for trees.
 //! * `arrival` gives a tree's data policy to an inode before a rename or a link brings it in.
-//! * `only` does the same for directories that leave the volume's regions out.
+//! * `only` guards the borders of directories that leave the volume's regions out.
 //! * `uncovered` repairs the inodes that have entered without that policy.
 
 mod arrival;

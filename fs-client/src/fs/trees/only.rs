@@ -1,12 +1,11 @@
 //! Renames into and out of directories whose policy leaves the volume's regions out (`data set --only`).
 //!
-//! What enters such a directory stops following the volume's policy, and what leaves it follows that again. Trees with an
-//! intent of their own keep their choice, and a file with several names follows the volume's policy if any name does.
+//! A rename never takes copies away. It would have to walk the tree while others rename its parts, and a file that it left
+//! without the volume's regions outside the directory would lack copies that nobody asks for. So what follows the volume's
+//! policy cannot enter such a directory: the call fails with `EXDEV`, and the program copies.
 //!
-//! Entering takes copies away, so it must never be left half done outside the directory. The rule: the inode is first
-//! recorded as *uncovered* in its old directory, and that record is cleared only after the rename. If the rename fails,
-//! or its mount dies, the steward finds the record and gives the inode the volume's regions back. An inode that leaves is
-//! recorded in the same way, by the group that executes the rename.
+//! What leaves the directory follows the volume's policy again, except for trees with an intent of their own. The group that
+//! executes the rename records the inode as *uncovered*, so the steward finishes that if the mount dies.
 
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::Registry;
@@ -18,45 +17,26 @@ use crate::errno::Errno;
 use crate::error::Result;
 
 impl Trees<'_> {
-    /// Before a rename into a directory that leaves the volume's regions out, does the same for `node` and all below it.
-    pub(super) async fn leave_volume_out(
-        self,
-        node: NodeRef,
-        from: NodeRef,
-        to: NodeRef,
-        replaced: Option<NodeRef>,
-    ) -> Result<()> {
-        if !self.skips_volume(to).await? || self.skips_volume(from).await? {
+    /// Fails with `EXDEV` if a rename or a link would bring the volume's policy into a directory that leaves it out.
+    pub(super) async fn check_only_border(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) -> Result<()> {
+        if !self.skips_volume(to).await? || self.skips_volume(node).await? {
             return Ok(());
         }
-        // A tenant may set no policy, so it has to copy.
-        if self.fs.tenancy.is_some() {
-            return Err(Errno::EXDEV.into());
-        }
-        let attr = self.fs.attrs().attr(node).await?;
-        if attr.label() != self.fs.attrs().attr(to).await?.label() && !attr.is_subvolume_root() {
-            // The group will refuse the rename, because it crosses a subvolume's border.
+        if let Some(from) = from
+            && self.skips_volume(from).await?
+        {
             return Ok(());
         }
-        self.check_replaceable(node, replaced).await?;
-
-        let registry = &*self.registry().await?;
-        self.record_uncovered(node, from).await?;
-        self.set_below(node, registry, true).await
+        Err(Errno::EXDEV.into())
     }
 
-    /// Completes a rename between two directories of which only one leaves the volume's regions out.
+    /// Completes a rename that may have left a directory of `--only`.
     pub(super) async fn conclude_crossing(self, node: NodeRef, from: NodeRef, to: NodeRef) -> Result<()> {
-        let was_inside = self.skips_volume(from).await?;
-        let is_inside = self.skips_volume(to).await?;
-        if was_inside == is_inside || self.fs.tenancy.is_some() {
+        // A tenant may set no policy, so it leaves that to the steward.
+        if self.fs.tenancy.is_some() || !self.skips_volume(from).await? || self.skips_volume(to).await? {
             return Ok(());
         }
-        if is_inside {
-            self.clear(from.home, vec![uncovered(node, from)]).await
-        } else {
-            self.repair(uncovered(node, to)).await
-        }
+        self.repair(uncovered(node, to)).await
     }
 
     /// Has the volume's policy apply to `node` and all below it.
@@ -65,41 +45,33 @@ impl Trees<'_> {
         if !registry.has_tree_that_skips_volume() && !self.skips_volume(node).await? {
             return Ok(());
         }
-        self.set_below(node, registry, false).await
+        let walk = self.walk(
+            Walk::CONTENTS,
+            (node, ()),
+            |Visit { node, .. }| self.include_volume_at(node, registry),
+            |_, _| {},
+        );
+        walk.await.map(drop)
     }
 
     async fn skips_volume(self, node: NodeRef) -> Result<bool> {
         Ok(self.fs.writes().inode_policy(node).await?.skips_volume)
     }
 
-    async fn set_below(self, top: NodeRef, registry: &Registry, skips_volume: bool) -> Result<()> {
-        let walk = self.walk(
-            Walk::CONTENTS,
-            (top, ()),
-            |Visit { node, .. }| self.set_one(node, registry, skips_volume),
-            |_, _| {},
-        );
-        walk.await.map(drop)
-    }
-
     /// Returns `None` if the inode's entries are to be left alone.
-    async fn set_one(self, node: NodeRef, registry: &Registry, skips_volume: bool) -> Result<Option<()>> {
+    async fn include_volume_at(self, node: NodeRef, registry: &Registry) -> Result<Option<()>> {
         let is_file = node.kind == FileKind::File;
+        // A file with several names follows the volume's policy if any of them does.
         let has_other_names = is_file && self.fs.attrs().attr(node).await?.nlink > 1;
-        let is_left_alone = if has_other_names {
-            skips_volume
-        } else {
-            registry.intent(node.ino).is_some()
-        };
-        if is_left_alone {
+        if !has_other_names && registry.intent(node.ino).is_some() {
             return Ok(None);
         }
 
         let present = self.fs.writes().inode_policy(node).await?;
         // A large file's blobs follow in several updates, so it may have the right policy from an interrupted attempt.
-        if present.skips_volume != skips_volume || is_file {
+        if present.skips_volume || is_file {
             let policy = InodePolicy {
-                skips_volume,
+                skips_volume: false,
                 ..present
             };
             self.fs.writes().set_inode_policy(node, &policy).await?;

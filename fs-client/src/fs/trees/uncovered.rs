@@ -139,7 +139,7 @@ impl<'a> Trees<'a> {
     }
 
     /// Removes these entries from the uncovered inodes that the group `home` has recorded.
-    pub(super) async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
+    async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
         let change = PolicyChange::Covered(entries);
         let outcome = self.fs.volume.update(FsOp::Policy { home, change }).await?;
         outcome.map_err(|_| Errno::EIO)?;

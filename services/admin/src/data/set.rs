@@ -94,6 +94,11 @@ impl Change {
         })
     }
 
+    /// Whether this is `--none`.
+    fn is_clearing(&self) -> bool {
+        matches!(self, Change::Replace { regions, skips_volume: false, .. } if regions.is_empty())
+    }
+
     /// The regions that are to get copies, whether they did before or not.
     fn targets(&self) -> &Regions {
         let (Change::Replace { regions, .. } | Change::Edit { add: regions, .. }) = self;
@@ -192,7 +197,7 @@ pub struct Report {
 /// Changes the volume's policy if the path is the root, or else that of every inode at and below the path.
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
     let path = plan.path;
-    let change = Change::of(cluster, plan)?;
+    let mut change = Change::of(cluster, plan)?;
     let of_path = |error| connect::path_failure(path, error);
     let attr = client.stat(path).await.map_err(of_path)?;
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
@@ -220,8 +225,20 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         enforcer.await_unification().await?;
     }
     let old = client.policy(path).await.map_err(of_path)?;
+    let tree = enforcer.begin_change(path).await?;
+    let intent = tree.intent();
+    // Without a policy of its own, a part of a tree of `--only` has that tree's, and not the volume's.
+    if change.is_clearing()
+        && let Some(outer) = tree.top.outer(&tree.registry)
+        && outer.policy.skips_volume
+    {
+        change = Change::Replace {
+            regions: outer.policy.regions.iter().copied().collect(),
+            sync: 0,
+            skips_volume: true,
+        };
+    }
     let new = change.inode_policy_after(&old, is_volume);
-    let intent = enforcer.begin_change(path).await?.intent();
 
     // For the volume, the inodes are visited only if they have policies of their own, or are to get some.
     let walks = !is_volume || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();

@@ -65,6 +65,8 @@ pub(super) struct Spot<'a> {
     is_exact: bool,
     /// A copy here leaves the volume's regions out.
     pub skips_volume: bool,
+    /// The path is in a tree of `--only` that the copy brings along, so it gains no regions from what is here now.
+    pub is_confined: bool,
 }
 
 impl<'a> Spot<'a> {
@@ -74,34 +76,40 @@ impl<'a> Spot<'a> {
             .by_name
             .get(&(self.index, name.clone()))
             .filter(|_| self.is_exact);
+        let mut skips_volume = self.skips_volume;
+        if !self.is_confined
+            && let Some(index) = found
+        {
+            skips_volume = self.tree.nodes[*index].policy.skips_volume;
+        }
         Spot {
             index: found.copied().unwrap_or(self.index),
             is_exact: found.is_some(),
-            skips_volume: found.map_or(self.skips_volume, |index| self.tree.nodes[*index].policy.skips_volume),
+            skips_volume,
             ..self
         }
     }
 
-    /// The spot for the restored top of an intent. If nothing has taken its path, it leaves the volume's regions out if
-    /// the intent does.
-    pub(super) fn restoring(self, intent: &Intent) -> Spot<'a> {
-        let is_taken = self.is_exact && !self.tree.nodes.is_empty();
-        if is_taken {
-            return self;
-        }
+    /// The spot for the top of a tree whose intent comes along.
+    pub(super) fn under(self, intent: &Intent) -> Spot<'a> {
         Spot {
             skips_volume: intent.policy.skips_volume,
+            is_confined: intent.policy.skips_volume,
             ..self
         }
+    }
+
+    /// The inode that is at this path now, if it is a directory or has a policy of its own.
+    pub(super) fn occupant(self) -> Option<&'a Attr> {
+        if !self.is_exact {
+            return None;
+        }
+        self.tree.nodes.get(self.index).map(|node| &node.attr)
     }
 
     /// The directory that is at this path now.
     pub(super) fn directory(self) -> Option<&'a Attr> {
-        self.tree
-            .nodes
-            .get(self.index)
-            .map(|node| &node.attr)
-            .filter(|attr| self.is_exact && attr.kind == FileKind::Directory)
+        self.occupant().filter(|attr| attr.kind == FileKind::Directory)
     }
 
     pub(super) fn stays(self) -> bool {
@@ -111,6 +119,12 @@ impl<'a> Spot<'a> {
     /// The policy of a copy here, which asks for no less than the present one and its source's. Whether the volume's
     /// regions apply depends only on the place.
     pub(super) fn policy_with(self, mut source: InodePolicy) -> InodePolicy {
+        if self.is_confined {
+            return InodePolicy {
+                skips_volume: true,
+                ..source
+            };
+        }
         let policy = self
             .tree
             .nodes
@@ -194,6 +208,7 @@ impl Replaced {
             index: 0,
             is_exact: true,
             skips_volume: policy.skips_volume,
+            is_confined: false,
         }
     }
 

@@ -26,7 +26,7 @@ use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, Xattr
 use metadata::wire::outcome::{self, Fact, OpError};
 use metadata::wire::publish::{FinalAttributes, NewContent, Publish, Published};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::wire::registry::Registry;
+use metadata::wire::registry::{Intent, Registry};
 use metadata::wire::subvolume::{Label, Quota};
 use metadata::wire::types::{Content, Extent, InodeId, NodeRef, Tag};
 use multicast::levels::IMPORT_RECORDS_LEVEL;
@@ -73,8 +73,23 @@ pub(super) struct TreeCopy<'a> {
 /// out; their files get them back with their own policies.
 pub(super) struct Confinement {
     pub registry: Arc<Registry>,
-    /// The source goes back to its own path, and its intents with it.
+    /// The source goes back to its own path, and all its intents with it. A clone takes only those of `--only` along.
     pub is_restore: bool,
+}
+
+impl Confinement {
+    /// The intent of `source` if its copy gets that. An intent of the inode that the copy replaces comes first.
+    fn intent_of_copy(&self, source: &Attr, spot: Spot<'_>) -> Option<&Intent> {
+        let intent = self.registry.intent(source.ino)?;
+        let is_confined_tree = intent.policy.skips_volume && source.kind == FileKind::Directory;
+        let is_overruled = spot
+            .occupant()
+            .is_some_and(|old| self.registry.intent(old.ino).is_some());
+        if is_overruled || spot.stays() || !(self.is_restore || is_confined_tree) {
+            return None;
+        }
+        Some(intent)
+    }
 }
 
 /// What was copied.
@@ -351,15 +366,14 @@ impl<'a> TreeCopy<'a> {
             None => self.past.attr(dirent).await?,
         };
         self.counter.advance(1);
-        if self.confinement.is_restore
-            && let Some(intent) = self.confinement.registry.intent(source.ino)
-        {
-            spot = spot.restoring(intent);
+        if let Some(intent) = self.confinement.intent_of_copy(&source, spot) {
+            spot = spot.under(intent);
         }
         if source.kind == FileKind::Directory {
             self.totals.borrow_mut().directories += 1;
             let mut copy = self.copy_directory(&source, into, &name).await?;
-            self.choose_for_entries(copy.dir, spot.skips_volume).await?;
+            self.choose_for_entries(copy.dir, spot.skips_volume, spot.is_confined)
+                .await?;
             copy.skips_volume = spot.skips_volume;
             if source.has_records() {
                 self.mark_as_copy(&source, copy.dir).await?;
@@ -416,19 +430,23 @@ impl<'a> TreeCopy<'a> {
     async fn make_bench(&self, staging_dir: NodeRef, group: GroupId) -> Result<NodeRef> {
         let placed = NewNode::Directory { placement: Some(group) };
         let bench = create(self.client, staging_dir, &bench_name(staging_dir, group), placed).await?;
-        self.choose_for_entries(bench, true).await?;
+        self.choose_for_entries(bench, true, true).await?;
         Ok(bench)
     }
 
-    /// Sets whether the files that are created in a new directory leave the volume's regions out.
-    async fn choose_for_entries(&self, dir: NodeRef, skips_volume: bool) -> Result<()> {
+    /// Sets whether the files that are created in a new directory leave the volume's regions out. If they are confined, they
+    /// do not get the regions that the directory has inherited either.
+    async fn choose_for_entries(&self, dir: NodeRef, skips_volume: bool, is_confined: bool) -> Result<()> {
         if !self.has_only_trees {
             return Ok(());
         }
         let writes = self.client.fs().writes();
-        let mut policy = writes.inode_policy(dir).await?;
-        if policy.skips_volume != skips_volume {
-            policy.skips_volume = skips_volume;
+        let inherited = writes.inode_policy(dir).await?;
+        let policy = InodePolicy {
+            skips_volume,
+            ..inherited.filtered(|_| !is_confined)
+        };
+        if policy != inherited {
             writes.set_inode_policy(dir, &policy).await?;
         }
         Ok(())

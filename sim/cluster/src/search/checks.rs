@@ -23,7 +23,7 @@ use super::operator::heed_warnings;
 use super::world::World;
 use crate::fleet::REGIONS;
 use crate::host::{command_of, eventually, items, with_json};
-use crate::mount::Mount;
+use crate::mount::{Mount, split};
 use crate::report::{self, Checked, Failure, note, require};
 
 /// The time in which a cluster without faults must have repaired itself.
@@ -381,4 +381,45 @@ async fn origin_of(client: &Client, path: String) -> Option<usize> {
         return None;
     };
     Some(range.blob.id.origin.into())
+}
+
+/// Checks that no file has left the volume's regions out unless its directory has. Renames, links and interrupted commands
+/// all change that choice, and a file that keeps it outside a tree of `--only` lacks copies that nobody asks for.
+pub fn volume_policy(world: &World) -> Checked {
+    let paths = Vec::from_iter(world.model.lock().files.keys().cloned());
+    if paths.is_empty() {
+        return Ok(());
+    }
+
+    let reader = eventually(PATIENCE, || Mount::start(&world.mounts[0].host, Durability::Call))?;
+    let choices = paths.iter().cloned();
+    let found =
+        reader.call(|client| futures::future::join_all(choices.map(|path| choices_at(client, path))).map(Ok))?;
+    reader.process.kill();
+
+    for (path, choices) in paths.iter().zip(found) {
+        let Some(choices) = choices.filter(|choices| choices.file_skips_volume) else {
+            continue;
+        };
+        require(
+            choices.directory_skips_volume,
+            "a file outside a tree of --only lacks the volume's policy",
+            path,
+        )?;
+        report::count("files of --only checked");
+    }
+    Ok(())
+}
+
+struct Choices {
+    file_skips_volume: bool,
+    directory_skips_volume: bool,
+}
+
+/// `None` if the file is out of reach, which `read_files` judges.
+async fn choices_at(client: &Client, path: String) -> Option<Choices> {
+    Some(Choices {
+        file_skips_volume: client.policy(&path).await.ok()?.skips_volume,
+        directory_skips_volume: client.policy(split(&path).0).await.ok()?.skips_volume,
+    })
 }

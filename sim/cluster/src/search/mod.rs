@@ -187,6 +187,7 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     checks::follow_doctor(&mut world)?;
     checks::read_files(&mut world)?;
     checks::origins(&world)?;
+    checks::volume_policy(&world)?;
     if shares_cache {
         sharing::read_without_faults(&world)?;
     }

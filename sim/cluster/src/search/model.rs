@@ -25,7 +25,7 @@ pub const LAG: Duration = Duration::from_secs(30);
 
 /// What a command that ended with 0 has promised for a tree.
 pub struct Promise {
-    /// The promise's name in `doctor`: the tree, or its group.
+    /// The promise's name in `doctor`: the tree, or the directory around it.
     pub subject: String,
     /// How many regions an acknowledged file may lose and still survive. With 0, the file gets its copies later.
     pub sync: usize,
@@ -142,7 +142,7 @@ impl Model {
             .saturating_sub(1)
     }
 
-    /// The trees that must take writes. Once a promise has been broken, trees with only a group's promise are left out,
+    /// The trees that must take writes. Once a promise has been broken, trees with only the promise of the directory around them are left out,
     /// because that does not replace a tree's own, broken policy.
     pub fn writable_trees(&self) -> Vec<String> {
         let is_writable = |(tree, promise): &(&String, &Promise)| promise.subject == **tree || !self.has_broken_promise;

@@ -9,7 +9,7 @@
 //! A copy is *pinned* if a file's own policy has asked for it; it then stays whatever the volume's policy says. A region
 //! that was given up is *suspended*, and its *substitute*, if it has one, gets its copies too.
 //!
-//! A file can leave the volume's regions out. Its blobs are marked so, unless a file without that wish uses them too.
+//! A file can leave the volume's regions out. Its blobs are marked so, unless another file or a past version uses them too.
 //!
 //! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. It is
 //! *unadopted* until it has been copied into its origin's bucket. A *tick* is a log entry that continues long work.
@@ -196,7 +196,9 @@ impl Namespace<'_> {
             if is_sole_user {
                 self.pin(blob.id, |_| false)?;
             }
-            if is_sole_user || !policy.skips_volume {
+            // A past version may be that of a file which follows the volume's policy.
+            let may_leave_volume = is_sole_user && references::past(self.store, blob.id)? == 0;
+            if may_leave_volume || !policy.skips_volume {
                 self.mark(blob.id, policy.skips_volume)?;
             }
             self.want_copies(blob, policy, Reference::Scanned)?;
@@ -330,9 +332,12 @@ impl Namespace<'_> {
         self.put_copies(blob, &known)
     }
 
-    /// Marks a blob that a file has gained, unless it has a copy that only the volume's policy asks for. Such a copy shows
-    /// that another file uses the blob.
+    /// Marks a blob that a file has gained, unless history has it too, or it has a copy that only the volume's policy asks
+    /// for. Such a copy shows that another file uses the blob.
     fn mark_unless_volume_wants(&mut self, blob: BlobId) -> Result<(), Error> {
+        if references::past(self.store, blob)? > 0 {
+            return Ok(());
+        }
         let volume = copies::policy(self.store)?.unwrap_or_default().regions;
         let known = self.copies_of(blob)?;
         let mut unpinned = known

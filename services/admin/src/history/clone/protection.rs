@@ -106,7 +106,10 @@ impl Job<'_> {
         let trees = self.client.fs().trees();
         let registry = self.client.registry().await.map_err(client_failure)?;
         for successor in successors.iter().rev() {
-            let Some(old) = self.predecessors(successor).find_map(|old| registry.intent(old)) else {
+            let passed = self.predecessors(successor).find_map(|old| registry.intent(old));
+            // A clone shares its source's blobs, so it must not take them out of a tree of `--only`.
+            let confining = registry.intent(successor.source).filter(|old| old.policy.skips_volume);
+            let Some(old) = passed.or(confining) else {
                 continue;
             };
             let mut intent = Intent {
@@ -115,7 +118,9 @@ impl Job<'_> {
                 ..old.clone()
             };
             // An intent that comes back from the past also gains what was asked for while its tree was gone.
-            if successor.replaced != Some(old.top.ino) {
+            if passed.is_none() {
+                intent.survival = None;
+            } else if successor.replaced != Some(old.top.ino) {
                 let copy = trees.find(successor.copy, "/").await.map_err(client_failure)?;
                 let later = registry
                     .all_intents()
