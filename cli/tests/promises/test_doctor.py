@@ -82,7 +82,14 @@ class OneObject(BaseHTTPRequestHandler):
         fields = "<Key>file</Key><Size>4</Size><LastModified>2020-01-01T00:00:00Z</LastModified><ETag>1</ETag>"
         listing = f"<ListBucketResult><Contents>{fields}</Contents></ListBucketResult>"
         self.body = b"data" if self.path.endswith("/file") else listing.encode()
-        self.send_response(200)
+        if wanted := self.headers.get("range"):
+            first, last = wanted.removeprefix("bytes=").split("-")
+            size = len(self.body)
+            self.body = self.body[int(first) : int(last) + 1]
+            self.send_response(206)
+            self.send_header("content-range", f"bytes {first}-{int(first) + len(self.body) - 1}/{size}")
+        else:
+            self.send_response(200)
         self.send_header("content-length", len(self.body))
         self.send_header("etag", '"1"')
         self.send_header("last-modified", "Wed, 01 Jan 2020 00:00:00 GMT")
