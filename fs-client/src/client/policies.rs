@@ -8,11 +8,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
-use bytes::Bytes;
 use client_core::intents::{self, is_inside};
+use futures::TryFutureExt;
 use metadata::wire::copies::InodePolicy;
-use metadata::wire::registry::Intent;
+use metadata::wire::registry::{Intent, Subject};
 use metadata::wire::types::{FileKind, NodeRef};
 use parking_lot::Mutex;
 
@@ -35,9 +36,9 @@ enum Reach {
 }
 
 impl Reach {
-    /// What a nested tree lets through. If it has the same policy as the `changed` tree, it has no wish of its own.
-    fn of(nested: &Intent, changed: &Intent) -> Reach {
-        if nested.policy.skips_volume && nested.policy != changed.policy {
+    /// What a nested tree lets through.
+    fn of(nested: &Intent) -> Reach {
+        if nested.policy.skips_volume {
             Reach::Confined
         } else if intents::is_shielded(nested) {
             Reach::Shielded
@@ -144,9 +145,7 @@ impl TreeChange<'_> {
             {
                 nested = None;
             }
-            let reach = nested
-                .map_or(Reach::Whole, |nested| Reach::of(nested, old))
-                .max(parent.reach);
+            let reach = nested.map_or(Reach::Whole, Reach::of).max(parent.reach);
             let next = |old: &InodePolicy| self.policy_within(reach, old, change(old));
             if let Some(nested) = nested {
                 let nested = Intent {
@@ -158,11 +157,15 @@ impl TreeChange<'_> {
                 }
                 self.rewrite(&nested, intents::with_policy(&nested, next(&nested.policy)))
                     .await?;
+                if next(&nested.policy).skips_volume && !nested.policy.skips_volume {
+                    self.dissolve(&nested).await?;
+                }
             }
 
             let present = fs.writes().inode_policy(node).await?;
             let mut policy = next(&present);
-            if node.kind == FileKind::File && fs.attrs().attr(node).await?.nlink > 1 {
+            let is_linked = node.kind == FileKind::File && fs.attrs().attr(node).await?.nlink > 1;
+            if is_linked {
                 // Until its other names are known, such a file only gains.
                 links.note(node, &policy);
                 policy = policy.union(&present);
@@ -171,9 +174,9 @@ impl TreeChange<'_> {
             self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;
 
-            // The inode may have been renamed out of the tree since it was listed. Nobody would mend it there.
+            // The inode may have got a name outside the tree since it was read. Nobody would mend it there.
             let has_left_volume = policy.skips_volume && !present.skips_volume;
-            if has_left_volume && depth > 0 && !self.is_still_confined(parent.node, &visit.name, node).await? {
+            if has_left_volume && !self.is_still_confined(&visit).await? {
                 fs.writes().set_inode_policy(node, &present).await?;
                 return Ok(None);
             }
@@ -205,11 +208,30 @@ impl TreeChange<'_> {
         Ok(done)
     }
 
-    /// Whether `node` still has this name in `dir`, and that still leaves the volume's regions out.
-    async fn is_still_confined(&self, dir: NodeRef, name: &Bytes, node: NodeRef) -> Result<bool> {
+    /// Erases the intent of a part of a tree that leaves the volume's regions out. Only a directory for which that was asked
+    /// has such an intent, because it would take the choice along to any other place.
+    pub async fn dissolve(&self, part: &Intent) -> Result<()> {
+        let erasing = self.client.fs.trees().erase(Subject::Tree(part.top.ino), None);
+        self.record_if_possible(part, erasing.map_ok(drop)).await
+    }
+
+    /// Whether an inode still has only the name under which it was visited, in a directory that leaves the volume's
+    /// regions out.
+    async fn is_still_confined(&self, visit: &Visit<Parent>) -> Result<bool> {
         let fs = &self.client.fs;
-        match fs.names().lookup(dir, name).await {
-            Ok(found) if found.ino == node.ino => Ok(fs.writes().inode_policy(dir).await?.skips_volume),
+        if visit.node.kind == FileKind::File {
+            fs.names().catch_up_with(visit.node, Instant::now()).await?;
+            if fs.attrs().attr(visit.node).await?.nlink > 1 {
+                return Ok(false);
+            }
+        }
+        if visit.depth == 0 {
+            return Ok(true);
+        }
+
+        let dir = visit.above.node;
+        match fs.names().lookup(dir, &visit.name).await {
+            Ok(found) if found.ino == visit.node.ino => Ok(fs.writes().inode_policy(dir).await?.skips_volume),
             Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
             Err(errno) => Err(errno.into()),
         }

@@ -151,3 +151,33 @@ fn history_and_a_restore_stay_within_the_regions() {
     assert_eq!(holders(&cluster, &new), ["us", "eu", "ap"]);
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
+
+#[test]
+fn no_directory_leaves_the_volume_out_unless_that_was_asked_for_it() {
+    let cluster = cluster_with_private_tree();
+    let path = |path: &str| cluster.path("us", path);
+    let run = |line: &str| assert_eq!(json(&cluster, line).0, Some(0), "{line}");
+    for dir in ["us/outer/inner", "us/plain", "us/live"] {
+        fs::create_dir_all(path(dir)).unwrap();
+    }
+    run("snapshot create / before");
+
+    run("data set /us/private/deep --regions ap");
+    run("data set /us/private/deep --none");
+    run("data set /us/outer/inner --regions ap");
+    run("data set /us/outer --only ap");
+    cluster.sync_all();
+    fs::rename(path("us/private/deep"), path("us/deep")).unwrap();
+    fs::rename(path("us/outer/inner"), path("us/inner")).unwrap();
+
+    fs::rename(path("us/plain"), path("us/renamed")).unwrap();
+    run("data set /us/renamed --only ap");
+    run("restore /us/plain --from before");
+    run("clone /us/private /us/live --replace");
+    for dir in ["/us/deep", "/us/inner", "/us/plain", "/us/live"] {
+        assert_eq!(regions_in_effect(&cluster, dir), ["eu", "ap"], "{dir}");
+    }
+
+    let (code, said) = refusal(&cluster, "place set /us --survive us,eu,ap");
+    assert!(code == 9 && said.contains("--only"), "{said}");
+}

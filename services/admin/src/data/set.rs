@@ -228,15 +228,17 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let tree = enforcer.begin_change(path).await?;
     let intent = tree.intent();
     // Without a policy of its own, a part of a tree of `--only` has that tree's, and not the volume's.
+    let mut surrounding_top = None;
     if change.is_clearing()
         && let Some(outer) = tree.top.outer(&tree.registry)
         && outer.policy.skips_volume
     {
         change = Change::Replace {
             regions: outer.policy.regions.iter().copied().collect(),
-            sync: 0,
+            sync: outer.policy.sync,
             skips_volume: true,
         };
+        surrounding_top = Some(outer.top.ino);
     }
     let new = change.inode_policy_after(&old, is_volume);
 
@@ -274,7 +276,9 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if is_leaving_volume && !kept_by_volume.is_empty() {
         let subject = plain(path);
         let regions = region_names(cluster, &kept_by_volume).join(", ");
-        let text = format!("this ends the volume's promise that the files of {subject} have copies in {regions}");
+        let text = format!(
+            "this ends the volume's promise that the files of {subject}, also in snapshots, have copies in {regions}"
+        );
         progress.announce(&Loss::of_promise(subject, text));
     }
     if new.skips_volume {
@@ -304,6 +308,10 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         } else {
             0
         };
+        if let Some(top) = surrounding_top {
+            tree.dissolve(&intent).await.map_err(connect::client_failure)?;
+            enforcer.settle_all([top]).await?;
+        }
         Ok((policies, inodes))
     };
     let (policies, inodes) = command.run(setting).await?;

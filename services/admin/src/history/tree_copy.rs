@@ -81,11 +81,12 @@ impl Confinement {
     /// The intent of `source` if its copy gets that. An intent of the inode that the copy replaces comes first.
     fn intent_of_copy(&self, source: &Attr, spot: Spot<'_>) -> Option<&Intent> {
         let intent = self.registry.intent(source.ino)?;
-        let is_confined_tree = intent.policy.skips_volume && source.kind == FileKind::Directory;
-        let is_overruled = spot
-            .occupant()
-            .is_some_and(|old| self.registry.intent(old.ino).is_some());
-        if is_overruled || spot.stays() || !(self.is_restore || is_confined_tree) {
+        let occupant = spot.occupant();
+        let is_overruled = occupant.is_some_and(|old| self.registry.intent(old.ino).is_some());
+        // A clone must not take the volume's regions from a path that has them.
+        let is_new_confined_tree =
+            intent.policy.skips_volume && source.kind == FileKind::Directory && occupant.is_none();
+        if is_overruled || spot.stays() || !(self.is_restore || is_new_confined_tree) {
             return None;
         }
         Some(intent)
@@ -114,6 +115,10 @@ pub(super) struct Successor {
     pub source: InodeId,
     /// The directory that has its path now.
     pub replaced: Option<InodeId>,
+    /// It leaves the volume's regions out.
+    pub skips_volume: bool,
+    /// It does so because its source did, and not because of its place.
+    pub is_confined: bool,
 }
 
 /// An inode that several tasks need; the first of them creates it.
@@ -273,6 +278,8 @@ impl<'a> TreeCopy<'a> {
         let successor = |dir: &Directory<'_>| Successor {
             copy: dir.copy.dir,
             source: dir.source.ino,
+            skips_volume: dir.spot.skips_volume,
+            is_confined: dir.spot.is_confined,
             replaced: dir.spot.directory().map(|old| old.ino),
         };
         self.totals
@@ -366,7 +373,10 @@ impl<'a> TreeCopy<'a> {
             None => self.past.attr(dirent).await?,
         };
         self.counter.advance(1);
-        if let Some(intent) = self.confinement.intent_of_copy(&source, spot) {
+        // The intent is today's. It may have got `--only` after the source's moment, and at another path.
+        if let Some(intent) = self.confinement.intent_of_copy(&source, spot)
+            && (!intent.policy.skips_volume || self.past_policy(&source).await?.skips_volume)
+        {
             spot = spot.under(intent);
         }
         if source.kind == FileKind::Directory {
@@ -710,11 +720,7 @@ impl<'a> TreeCopy<'a> {
     async fn copy_xattrs(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
         let names = self.past.xattr_names(source).await?;
 
-        // The data policy is an extended attribute that the inode counts but the listing omits.
-        let policy = match names.len() < source.xattrs as usize {
-            true => InodePolicy::decode(&self.past.xattr(source, Bytes::from_static(POLICY_XATTR)).await?),
-            false => Ok(InodePolicy::default()),
-        };
+        let policy = self.policy_beside(source, &names).await?;
         for name in names {
             let value = self.past.xattr(source, name.clone()).await?;
             self.update(FsOp::SetXattr {
@@ -725,7 +731,7 @@ impl<'a> TreeCopy<'a> {
             })
             .await?;
         }
-        let policy = spot.policy_with(self.without_removed_regions(policy.map_err(|_| Errno::EIO)?));
+        let policy = spot.policy_with(self.without_removed_regions(policy));
         // Even an empty policy is set if the copy may have inherited one that leaves the volume's regions out.
         let is_needed = !policy.is_empty() || self.has_only_trees;
         if is_needed && matches!(node.kind, FileKind::File | FileKind::Directory) {
@@ -733,6 +739,19 @@ impl<'a> TreeCopy<'a> {
             self.client.fs().writes().set_inode_policy(node, &policy).await?;
         }
         Ok(())
+    }
+
+    async fn past_policy(&self, source: &Attr) -> Result<InodePolicy> {
+        self.policy_beside(source, &self.past.xattr_names(source).await?).await
+    }
+
+    /// The source's data policy. That is an extended attribute which the inode counts, but the listed `names` omit.
+    async fn policy_beside(&self, source: &Attr, names: &[Bytes]) -> Result<InodePolicy> {
+        if names.len() >= source.xattrs as usize {
+            return Ok(InodePolicy::default());
+        }
+        let value = self.past.xattr(source, Bytes::from_static(POLICY_XATTR)).await?;
+        Ok(InodePolicy::decode(&value).map_err(|_| Errno::EIO)?)
     }
 
     /// Drops removed regions from a policy, because writers would wait for them in vain.

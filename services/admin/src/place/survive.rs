@@ -84,6 +84,7 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     let members = status::members(cluster, &nodes);
     check_tree(operator, &members, plan.path, known).await?;
+    check_no_only_tree_below(operator, plan.path).await?;
     let voters = choose_voters(operator, known, &regions).await?;
 
     // Price updates as if the chosen voters were a group already, under a reserved id.
@@ -166,6 +167,31 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     };
     report.moved = command.run(protecting).await?;
     Ok(report)
+}
+
+/// Fails if a tree of `--only` below the path would be copied to regions that were not named for it.
+async fn check_no_only_tree_below(operator: &Operator<'_>, path: &str) -> Result {
+    let trees = operator.client.fs().trees();
+    let top = estimate::directory(operator.client, path).await?.ino;
+    let registry = operator.client.registry().await.map_err(connect::client_failure)?;
+    for intent in registry.intents().filter(|intent| intent.policy.skips_volume) {
+        // Its path is only a hint, but spares the search in groups that have nothing to do with this tree.
+        if !std::path::Path::new(&intent.path).starts_with(path) || intent.top.ino == top || intent.survival.is_some() {
+            continue;
+        }
+        let found = trees
+            .find(intent.top, &intent.path)
+            .await
+            .map_err(connect::client_failure)?;
+        if let Some(nested) = found.filter(|found| found.is_below(top)) {
+            let problem = format!(
+                "{} has a policy with --only, and --survive would copy it to further regions: move it out, or end that with `globalfs data set --none`",
+                cluster::text::plain(&nested.path)
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    Ok(())
 }
 
 /// Moves the tree into its group, sets its policy and proves both. Returns the number of inodes that have moved.

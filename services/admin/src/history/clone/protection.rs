@@ -108,7 +108,9 @@ impl Job<'_> {
         for successor in successors.iter().rev() {
             let passed = self.predecessors(successor).find_map(|old| registry.intent(old));
             // A clone shares its source's blobs, so it must not take them out of a tree of `--only`.
-            let confining = registry.intent(successor.source).filter(|old| old.policy.skips_volume);
+            let confining = registry
+                .intent(successor.source)
+                .filter(|old| old.policy.skips_volume && successor.is_confined);
             let Some(old) = passed.or(confining) else {
                 continue;
             };
@@ -118,6 +120,7 @@ impl Job<'_> {
                 ..old.clone()
             };
             // An intent that comes back from the past also gains what was asked for while its tree was gone.
+            intent.policy.skips_volume &= successor.skips_volume;
             if passed.is_none() {
                 intent.survival = None;
             } else if successor.replaced != Some(old.top.ino) {
