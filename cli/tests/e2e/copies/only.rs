@@ -181,3 +181,26 @@ fn no_directory_leaves_the_volume_out_unless_that_was_asked_for_it() {
     let (code, said) = refusal(&cluster, "place set /us --survive us,eu,ap");
     assert!(code == 9 && said.contains("--only"), "{said}");
 }
+
+#[test]
+fn doctor_counts_a_sole_copy_that_history_keeps_from_a_policy_that_has_ended() {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::create_dir(cluster.path("us", "us/scratch")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "us,eu"]);
+    cluster.globalfs_ok(&["data", "set", "/us/scratch", "--only"]);
+    cluster.sync_all();
+    let (_, blob) = write_blob(&cluster, "us/scratch/file");
+    cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
+    fs::remove_file(cluster.path("us", "us/scratch/file")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/scratch", "--none"]);
+
+    assert_eq!(holders(&cluster, &blob), ["us"]);
+    let report = eventually("all promises to be kept", || {
+        let output = cluster.globalfs(&["doctor", "--json"]);
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8(output.stdout).unwrap())
+    });
+    assert!(report.contains("their only copy is in us"), "{report}");
+}

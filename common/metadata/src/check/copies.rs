@@ -94,6 +94,9 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
             return Ok(None);
         };
         let mut is_right = rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0);
+        if let Some(index_key) = row.index_key(blob) {
+            is_right &= store.get(&index_key)?.is_some();
+        }
         for RegionCopy {
             region: target, slot, ..
         } in row.regions

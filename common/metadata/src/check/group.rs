@@ -367,7 +367,7 @@ impl GroupRows {
             _ if key.starts_with(&keys::SOURCE) => _ = rows::decode::<crate::wire::sources::SourceUse>(key, value)?,
             _ if key.starts_with(&keys::UNREADABLE) => drop(rows::decode::<crate::wire::types::BlobRef>(key, value)?),
             _ if key.starts_with(&keys::UNPROTECTED) => _ = rows::decode::<u64>(key, value)?,
-            _ if key == keys::HAS_UNPROTECTED => {}
+            _ if key == keys::HAS_UNPROTECTED || key.starts_with(&keys::CONFINED) => {}
             // The directory may have left the group.
             keys::IMPORT_RECORD => drop(rows::decode::<crate::wire::imports::ImportRecord>(key, value)?),
             keys::BIRTHS => {}

@@ -80,6 +80,15 @@ impl RegionCopy {
 }
 
 impl BlobCopies {
+    /// The key of the blob's entry in the index of those that leave the volume's regions out, if it does.
+    pub(crate) fn index_key(&self, blob: BlobId) -> Option<Vec<u8>> {
+        if !self.skips_volume {
+            return None;
+        }
+        let has_no_copy = self.regions.iter().all(|copy| copy.region == blob.origin);
+        Some(keys::confined(blob, has_no_copy))
+    }
+
     /// The volume's regions if they apply to the blob, or else none.
     pub(crate) fn applying<'v>(&self, volume: &'v [u16]) -> &'v [u16] {
         if self.skips_volume { &[] } else { volume }
@@ -224,6 +233,7 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
         is_scanning: unscanned.is_some(),
         debts,
         has_uncovered,
+        has_blobs_without_copy: !store.scan(&keys::CONFINED_TO_ORIGIN, &[], 1)?.is_empty(),
         suspensions: suspensions(store)?,
     })
 }

@@ -71,6 +71,7 @@
 //! | 3f 03 | unreadable slice | origin, writer, sequence | its descriptor |
 //! | 3f 04 | has unprotected files | | empty; present while there are rows of the next kind |
 //! | 3f 05 | unprotected file | ino | the offset from which its slices may lack their pending copies |
+//! | 3f 06 | blob that leaves the volume's regions out | 1 if only its origin is to have it, origin, writer, sequence | empty |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store, so new kinds have two bytes, of which the first is
@@ -158,6 +159,9 @@ pub(crate) const SOURCE: [u8; 2] = [EXTENDED, 0x02];
 pub(crate) const UNREADABLE: [u8; 2] = [EXTENDED, 0x03];
 pub(crate) const HAS_UNPROTECTED: [u8; 2] = [EXTENDED, 0x04];
 pub(crate) const UNPROTECTED: [u8; 2] = [EXTENDED, 0x05];
+pub(crate) const CONFINED: [u8; 2] = [EXTENDED, 0x06];
+/// The rows of `CONFINED` for the blobs that get no copy.
+pub(crate) const CONFINED_TO_ORIGIN: [u8; 3] = [EXTENDED, 0x06, 1];
 
 pub(crate) fn import_record(key: &RecordKey) -> Vec<u8> {
     [
@@ -180,6 +184,10 @@ pub(crate) fn fields_of_import_record(key: &[u8]) -> Result<RecordKey, Error> {
 pub(crate) fn unreadable(blob: BlobId) -> Vec<u8> {
     let [first, second] = UNREADABLE;
     [&[first][..], &of_blob(second, blob)].concat()
+}
+
+pub(crate) fn confined(blob: BlobId, has_no_copy: bool) -> Vec<u8> {
+    [&CONFINED[..], &of_blob(has_no_copy.into(), blob)].concat()
 }
 
 pub(crate) fn unprotected(ino: InodeId) -> Vec<u8> {

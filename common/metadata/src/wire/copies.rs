@@ -321,7 +321,7 @@ pub struct BlobSample {
 /// What a group's policies ask for, and what it still owes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obligations {
-    /// The regions of the group's own policy.
+    /// The regions in the group's copy of the volume's policy.
     pub policy: Vec<u16>,
     /// That policy has not reached all older blobs.
     pub is_scanning: bool,
@@ -330,6 +330,9 @@ pub struct Obligations {
     /// It has an [`Uncovered`] entry.
     #[serde(default)]
     pub has_uncovered: bool,
+    /// Some blob leaves the volume's regions out, and is to have no copy. Its tree may be gone, if history keeps it.
+    #[serde(default)]
+    pub has_blobs_without_copy: bool,
     /// The regions that are suspended in its policies.
     #[serde(default)]
     pub suspensions: GroupSuspensions,

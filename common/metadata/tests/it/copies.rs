@@ -1004,3 +1004,43 @@ fn pinned_copies_outlast_the_policy_of_their_group() {
     world.settle();
     assert!(blobs.iter().all(|blob| world.wanted(*blob) == [0, 1].into()));
 }
+
+#[test]
+fn group_reports_blobs_that_get_no_copy_for_as_long_as_it_has_them() {
+    let mut world = World::new();
+    let is_reported = |world: &World| {
+        let obligations = metadata::rows::copies::obligations(&world.cluster.stores[&HERE]);
+        obligations.unwrap().has_blobs_without_copy
+    };
+    world.set(HERE, &[1]);
+    world.set_file_only(0, &[0]);
+    world.write(0, 2, (0, 100));
+    assert!(!is_reported(&world));
+    world.write(0, 0, (100, 100));
+    assert!(is_reported(&world));
+
+    world.set_file_only(0, &[0, 2]);
+    assert!(!is_reported(&world));
+    world.set_file_only(0, &[]);
+    assert!(is_reported(&world));
+    world.truncate(0, 0);
+    world.settle();
+    assert!(!is_reported(&world));
+}
+
+#[test]
+fn restore_of_an_earlier_state_gives_a_file_the_volumes_copies_back() {
+    let mut world = World::new();
+    crate::history::switch_on(&mut world.cluster, 3600);
+    world.set(HERE, &[1]);
+    let blob = world.write(0, 0, (0, 100));
+    world.finish_scan(HERE);
+    let before = world.cluster.moment;
+    crate::history::beat_after(&mut world.cluster, 1);
+    world.set_file_only(0, &[]);
+    assert_eq!(world.wanted(blob), [0].into());
+
+    world.cluster = crate::history::restore(&world.cluster, before);
+    world.finish_scan(HERE);
+    assert_eq!(world.wanted(blob), [0, 1].into());
+}

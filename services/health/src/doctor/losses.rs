@@ -242,13 +242,14 @@ impl Losses<'_> {
 
     /// Whether a group may have contents whose only sound copy is in the bucket of `host`.
     fn depends_on_bucket(&self, id: GroupId, host: u16) -> bool {
-        let volume = self.facts.groups[&id].obligations.as_ref().map(|owed| &owed.policy);
+        let obligations = self.facts.groups[&id].obligations.as_ref();
         let trees = self
             .only_trees
             .iter()
             .filter(|tree| tree.top.home == id || tree.groups.contains(&id));
         let mut tree_policies = trees.map(|tree| &tree.policy.regions);
-        if volume.is_some_and(|regions| self.has_copies_outside(id, regions, host))
+        if obligations
+            .is_some_and(|owed| !owed.has_blobs_without_copy && self.has_copies_outside(id, &owed.policy, host))
             && tree_policies.all(|regions| self.has_copies_outside(id, regions, host))
         {
             return false;

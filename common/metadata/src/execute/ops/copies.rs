@@ -738,11 +738,30 @@ impl Namespace<'_> {
     }
 
     fn put_copies(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
+        if self.level >= VOLUME_POLICY_LEVEL {
+            self.update_index(blob, known)?;
+        }
         let key = keys::copies(blob);
         if known.regions.is_empty() && !known.skips_volume {
             self.remove(&key)
         } else {
             self.put(key, rows::encode(known))
         }
+    }
+
+    /// Keeps the index of the blobs that leave the volume's regions out in line with the row that is about to be written.
+    fn update_index(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
+        let old_key = self.copies_of(blob)?.index_key(blob);
+        let new_key = known.index_key(blob);
+        if old_key == new_key {
+            return Ok(());
+        }
+        if let Some(key) = old_key {
+            self.remove(&key)?;
+        }
+        if let Some(key) = new_key {
+            self.put(key, Vec::new())?;
+        }
+        Ok(())
     }
 }

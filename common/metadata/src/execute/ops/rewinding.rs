@@ -253,8 +253,10 @@ impl Namespace<'_> {
         }
         let mut recorder = self.recorder()?;
         // Scans that were under way may have passed rows that are back.
+        // A blob may also have left the volume's regions out only after the moment. The scan then brings it back.
+        let has_confined_blobs = !self.store.scan(&keys::CONFINED, &[], 1)?.is_empty();
         if let Some(policy) = copies::policy(self.store)?
-            && (policy.unscanned.is_some() || recorder.applies_policy)
+            && (policy.unscanned.is_some() || recorder.applies_policy || has_confined_blobs)
         {
             self.put(
                 keys::policy(),
