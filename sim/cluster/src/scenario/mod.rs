@@ -10,6 +10,7 @@
 mod buckets;
 mod failovers;
 mod histories;
+mod policies;
 mod returns;
 
 use std::thread::sleep;
@@ -90,6 +91,10 @@ pub enum Scenario {
     RecoveryAfterNewBucket,
     /// A group is to be deleted while the voter that its recovery has given up is down
     DeletionBesideOldReplica,
+    /// Two operators add a region each to the volume's policy at once
+    TwoAdditionsAtOnce,
+    /// A mount dies while its last files are only in the log
+    LoggedFilesOfDeadMount,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -125,6 +130,8 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::ChangesOnLostSide => returns::changes_on_lost_side(),
         Scenario::RecoveryAfterNewBucket => buckets::recovery_after_new_bucket(),
         Scenario::DeletionBesideOldReplica => returns::deletion_beside_old_replica(),
+        Scenario::TwoAdditionsAtOnce => policies::two_additions_at_once(),
+        Scenario::LoggedFilesOfDeadMount => policies::logged_files_of_dead_mount(),
     }
 }
 

@@ -67,7 +67,11 @@ fn two_removals_at_once_leave_a_quorum() {
 
 #[test]
 fn two_additions_to_a_policy_both_hold() {
-    expect_safeguard("--seed 36 --steps 2", "PolicyCondition", "has not done what it said");
+    expect_safeguard(
+        "--scenario two-additions-at-once",
+        "PolicyCondition",
+        "has not done what it said",
+    );
 }
 
 #[test]
@@ -106,7 +110,7 @@ fn failover_waits_for_a_silent_member() {
 #[test]
 fn file_that_a_dead_mount_has_logged_is_uploaded_to_its_region() {
     expect_safeguard(
-        "--seed 1798971199970774 --steps 1,2",
+        "--scenario logged-files-of-dead-mount",
         "LoggedOrigins",
         "its writer's region",
     );
