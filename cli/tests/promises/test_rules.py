@@ -29,4 +29,5 @@ def test_renamed_rule_does_not_disturb_a_change_of_policy(cluster, tree):
             done.set()
         renames.result()
 
-    assert ("/us/rule-" in run("data list").stdout) == (tree == "/us")
+    [ruled] = mount.local("/us").glob("rule-*")
+    assert ("eu (/us)" in run("info", f"/us/{ruled.name}").stdout) == (tree == "/us")
