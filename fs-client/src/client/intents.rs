@@ -209,7 +209,11 @@ impl TreeChange<'_> {
         // it from that tree's intent. For this change's own top, `outer` tells: it is the nearest intent above. Any
         // other top is usually below this change's, and the intents above it are not looked up, so it counts as nested.
         let may_be_nested = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
-        let is_needed = !new.policy.is_empty() || may_be_nested;
+        // A nested tree that leaves the volume's regions out only because of this change becomes a part of the changed tree.
+        // With an intent, it would take that choice along to any other place.
+        let was_inside_volume = self.registry.intent(top).is_some_and(|old| !old.policy.skips_volume);
+        let is_dissolved = top != self.top.attr.ino && new.policy.skips_volume && was_inside_volume;
+        let is_needed = !is_dissolved && (!new.policy.is_empty() || may_be_nested);
 
         // A concurrent write is no conflict if it leaves the policy and survival as they were, or as they are to be.
         let protection = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
@@ -243,7 +247,7 @@ impl TreeChange<'_> {
         if old.policy.skips_volume && !new.policy.skips_volume {
             self.watcher.rejoining_volume(old);
         }
-        let leaves_volume = new.policy.skips_volume && !old.policy.skips_volume;
+        let changes_only = new.policy.skips_volume != old.policy.skips_volume;
 
         // The write must succeed if the tree has survival before or after it, so pass an intent that has it, if any.
         let stricter = if new.survival.is_some() { &new } else { old };
@@ -253,7 +257,7 @@ impl TreeChange<'_> {
         // So wait until it has noticed the change. `in_force` is the intent that it would be applying: the one recorded
         // for `old.top`, or else the one for this change's top, or else the nearest above that top.
         let in_force = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
-        if (is_weakened || leaves_volume) && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
+        if (is_weakened || changes_only) && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;
         }
         Ok(())

@@ -10,9 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use client_core::intents;
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::copies::InodePolicy;
+use metadata::wire::moves::MOVED_NAMES_MAX;
 use metadata::wire::registry::{Intent, IntentState};
 use metadata::wire::types::{InodeId, NodeRef};
 use parking_lot::Mutex;
@@ -30,29 +32,32 @@ struct LinkedFile {
     node: NodeRef,
     /// What the names that were found so far ask for.
     wanted: InodePolicy,
-    /// The number of its names that were met in the changed tree, or in others that leave the volume's regions out.
-    names_met: u32,
+    /// Its names in the changed tree, and in others that leave the volume's regions out.
+    names: Vec<(NodeRef, Bytes)>,
 }
 
 impl WeakenedLinks {
     /// Records what one name in the changed tree asks for.
-    pub(super) fn note(&self, node: NodeRef, policy: &InodePolicy) {
+    pub(super) fn note(&self, node: NodeRef, names: &[(NodeRef, Bytes)], policy: &InodePolicy) {
         let mut files = self.0.lock();
         let file = files.entry(node.ino).or_insert_with(|| LinkedFile {
             node,
             wanted: policy.clone(),
-            names_met: 0,
+            names: Vec::new(),
         });
         file.wanted = file.wanted.union(policy);
         file.wanted.skips_volume &= policy.skips_volume;
-        file.names_met += 1;
+        file.names.extend_from_slice(names);
     }
 
     /// Records the policy of another tree, if the inode with a name there is one of these files.
-    fn note_elsewhere(&self, ino: InodeId, policy: &InodePolicy) {
-        if let Some(file) = self.0.lock().get_mut(&ino) {
+    fn note_elsewhere(&self, visit: &Visit<NodeRef>, policy: &InodePolicy) {
+        if let Some(file) = self.0.lock().get_mut(&visit.node.ino) {
             file.wanted = file.wanted.union(policy);
-            file.names_met += u32::from(policy.skips_volume);
+            let name = (visit.above, visit.name.clone());
+            if policy.skips_volume && visit.depth > 0 && !file.names.contains(&name) {
+                file.names.push(name);
+            }
         }
     }
 
@@ -128,15 +133,16 @@ impl TreeChange<'_> {
         let Some(top) = trees.find(intent.top, &intent.path).await? else {
             return Ok(());
         };
-        let look = |Visit { node, depth, .. }| {
-            if depth > 0 && self.begins_other_tree(node, &top.path) {
+        let look = |visit: Visit<NodeRef>| {
+            if visit.depth > 0 && self.begins_other_tree(visit.node, &top.path) {
                 return std::future::ready(Ok(None));
             }
-            links.note_elsewhere(node.ino, &intent.policy);
-            std::future::ready(Ok(Some(())))
+            links.note_elsewhere(&visit, &intent.policy);
+            std::future::ready(Ok(Some(visit.node)))
         };
+        let top_node = top.attr.node();
         trees
-            .walk(Walk::CONTENTS, (top.attr.node(), ()), look, |_, _| {})
+            .walk(Walk::CONTENTS, (top_node, top_node), look, |_, _| {})
             .await?;
         Ok(())
     }
@@ -168,27 +174,25 @@ impl TreeChange<'_> {
         }
     }
 
-    async fn weaken(
-        &self,
-        LinkedFile {
-            node,
-            wanted,
-            names_met,
-        }: LinkedFile,
-    ) -> Result<()> {
+    async fn weaken(&self, LinkedFile { node, wanted, names }: LinkedFile) -> Result<()> {
         let writes = self.client.fs.writes();
         let weakening = async {
             let present = writes.inode_policy(node).await?;
-            let has_met_all = names_met >= self.client.fs.attrs().attr(node).await?.nlink;
             // Nothing is added here, because an intent may still name a region that has been removed.
             let policy = InodePolicy {
                 regions: present.regions.clone(),
                 sync: present.sync.min(wanted.sync),
-                skips_volume: wanted.skips_volume && (present.skips_volume || has_met_all),
+                skips_volume: wanted.skips_volume,
             };
             let policy = policy.filtered(|region| wanted.regions.contains(&region));
 
             self.note_dropped(&present, &policy);
+            let is_leaving_volume = policy.skips_volume && !present.skips_volume;
+            let has_names = (1..=MOVED_NAMES_MAX).contains(&names.len());
+            if is_leaving_volume && has_names && writes.skip_volume(node, &names, &policy).await? {
+                return Ok(());
+            }
+            // With a name elsewhere, the file goes on following the volume's policy.
             writes.set_inode_policy(node, &policy).await
         };
         match weakening.await {

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
 use client_core::intents::{self, is_inside};
 use futures::TryFutureExt;
@@ -20,7 +19,6 @@ use parking_lot::Mutex;
 use super::links::WeakenedLinks;
 use super::paths::root;
 use super::{Client, TreeChange};
-use crate::errno::Errno;
 use crate::error::Result;
 use crate::fs::{Visit, Walk};
 
@@ -63,8 +61,8 @@ impl Client {
     }
 
     /// Sets the own data policy of a file, or of a directory and all below it. A tree below it that is to outlive any
-    /// region only gains regions, and one that leaves the volume's regions out stays as it is. Returns the number of inodes; `report` gets those done and found so far. After a
-    /// failure, another call sets the rest.
+    /// region only gains regions, and one that leaves the volume's regions out stays as it is. Returns the number of inodes;
+    /// `report` gets those done and found so far. After a failure, another call sets the rest.
     pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
         self.change_policy(path, |_| policy.clone(), report).await
     }
@@ -157,27 +155,25 @@ impl TreeChange<'_> {
                 }
                 self.rewrite(&nested, intents::with_policy(&nested, next(&nested.policy)))
                     .await?;
-                if next(&nested.policy).skips_volume && !nested.policy.skips_volume {
-                    self.dissolve(&nested).await?;
-                }
             }
 
             let present = fs.writes().inode_policy(node).await?;
             let mut policy = next(&present);
-            let is_linked = node.kind == FileKind::File && fs.attrs().attr(node).await?.nlink > 1;
-            if is_linked {
+            let mut names = Vec::new();
+            if depth > 0 {
+                names.push((parent.node, visit.name.clone()));
+            }
+            if node.kind == FileKind::File && fs.attrs().attr(node).await?.nlink > 1 {
                 // Until its other names are known, such a file only gains.
-                links.note(node, &policy);
+                links.note(node, &names, &policy);
                 policy = policy.union(&present);
                 policy.skips_volume &= present.skips_volume;
             }
             self.note_dropped(&present, &policy);
-            fs.writes().set_inode_policy(node, &policy).await?;
-
-            // The inode may have got a name outside the tree since it was read. Nobody would mend it there.
-            let has_left_volume = policy.skips_volume && !present.skips_volume;
-            if has_left_volume && !self.is_still_confined(&visit).await? {
-                fs.writes().set_inode_policy(node, &present).await?;
+            if present.skips_volume || !policy.skips_volume {
+                fs.writes().set_inode_policy(node, &policy).await?;
+            } else if !fs.writes().skip_volume(node, &names, &policy).await? {
+                // It has got another name since it was listed. If that is in this tree, the audit finds it there.
                 return Ok(None);
             }
             Ok(Some(Parent {
@@ -208,33 +204,11 @@ impl TreeChange<'_> {
         Ok(done)
     }
 
-    /// Erases the intent of a part of a tree that leaves the volume's regions out. Only a directory for which that was asked
-    /// has such an intent, because it would take the choice along to any other place.
+    /// Erases the intent of a part of a tree that leaves the volume's regions out. With an intent, the part would take that
+    /// choice along to any other place.
     pub async fn dissolve(&self, part: &Intent) -> Result<()> {
         let erasing = self.client.fs.trees().erase(Subject::Tree(part.top.ino), None);
         self.record_if_possible(part, erasing.map_ok(drop)).await
-    }
-
-    /// Whether an inode still has only the name under which it was visited, in a directory that leaves the volume's
-    /// regions out.
-    async fn is_still_confined(&self, visit: &Visit<Parent>) -> Result<bool> {
-        let fs = &self.client.fs;
-        if visit.node.kind == FileKind::File {
-            fs.names().catch_up_with(visit.node, Instant::now()).await?;
-            if fs.attrs().attr(visit.node).await?.nlink > 1 {
-                return Ok(false);
-            }
-        }
-        if visit.depth == 0 {
-            return Ok(true);
-        }
-
-        let dir = visit.above.node;
-        match fs.names().lookup(dir, &visit.name).await {
-            Ok(found) if found.ino == visit.node.ino => Ok(fs.writes().inode_policy(dir).await?.skips_volume),
-            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
-            Err(errno) => Err(errno.into()),
-        }
     }
 
     /// The policy that an inode gets when the command asks to change `old` to `new`.

@@ -114,6 +114,7 @@ fn directory_of(fs: &Fs, op: &FsOp) -> Option<(InodeId, GroupId)> {
         | FsOp::Repair(_)
         | FsOp::StageMove { .. }
         | FsOp::SetInodeData { .. }
+        | FsOp::SkipVolume { .. }
         | FsOp::Rewrite(_) => None,
         _ => {
             let outline = op.outline();

@@ -87,6 +87,7 @@ fn note_op(dropped: &mut Dropped, op: &FsOp) {
         | FsOp::Register(_)
         | FsOp::SetData { .. }
         | FsOp::SetInodeData { .. }
+        | FsOp::SkipVolume { .. }
         | FsOp::SetPlacement { .. }
         | FsOp::SetTopology { .. } => {
             let setting = if details.is_null() {

@@ -179,7 +179,7 @@ pub(super) fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             change: PolicyChange::Replace { regions, .. },
             ..
         } => ("policy", json!({ "regions": regions })),
-        FsOp::SetInodeData { policy, .. } => (
+        FsOp::SetInodeData { policy, .. } | FsOp::SkipVolume { policy, .. } => (
             "policy",
             json!({ "regions": policy.regions, "sync": policy.sync, "only": policy.skips_volume }),
         ),

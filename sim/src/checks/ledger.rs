@@ -483,6 +483,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
             inodes.extend(batch.iter().map(|inode| inode.node.ino));
             names.extend(names_of(batch).map(|(dir, name)| (dir.ino, name.clone())));
         }
+        FsOp::SkipVolume { inode, .. } => inodes.push(inode.node.ino),
         FsOp::MoveInode { parent, name, node, .. } => {
             inodes.push(node.ino);
             names.push((parent.ino, name.clone()));

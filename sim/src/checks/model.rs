@@ -300,6 +300,13 @@ impl Model {
                 }
                 Ok(())
             }
+            (FsOp::SkipVolume { inode, .. }, _) => expect(
+                inode
+                    .names
+                    .iter()
+                    .all(|(dir, name)| self.name(dir.ino, name) == Some(inode.node.ino)),
+                "an inode left the volume's regions out under a name that it did not have",
+            ),
             (FsOp::Register(change), _) => expect(
                 self.replaced_records.insert(change.expected),
                 "two changes replaced the same record",
@@ -694,6 +701,10 @@ impl Operands {
                 named
                     .present
                     .extend(repair.names.iter().map(|entry| (entry.dir.ino, entry.name.clone())));
+            }
+            FsOp::SkipVolume { inode, .. } => {
+                named.dirs.extend(inode.names.iter().map(|(dir, _)| *dir));
+                named.nodes.push(inode.node);
             }
             FsOp::MoveInodes { inodes, .. } => {
                 named.dirs.extend(names_of(inodes).map(|(dir, _)| *dir));

@@ -312,6 +312,29 @@ impl Application {
         }
     }
 
+    /// Has a directory leave the volume's regions out, and then one of its entries.
+    pub(super) async fn skip_volume(&self) {
+        let dir = self.some_dir();
+        let name = self.name();
+        let policy = InodePolicy {
+            regions: self.some_regions(),
+            sync: 0,
+            skips_volume: true,
+        };
+        let skip = |node, names| FsOp::SkipVolume {
+            inode: NamedInode { node, names },
+            policy: policy.clone(),
+        };
+        self.update_inode(dir, |dir| skip(dir, Vec::new())).await;
+
+        if let Some(Some(node)) = self.lookup(dir, &name).await
+            && matches!(node.kind, FileKind::File | FileKind::Directory)
+        {
+            self.update_inode(node, |node| skip(node, vec![(self.at_home(dir), name.clone())]))
+                .await;
+        }
+    }
+
     /// Claims pending copies, and reports each as made or failed.
     pub(super) async fn replicate(&self) {
         let home = self.some_group();

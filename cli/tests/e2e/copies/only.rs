@@ -204,3 +204,89 @@ fn doctor_counts_a_sole_copy_that_history_keeps_from_a_policy_that_has_ended() {
     });
     assert!(report.contains("their only copy is in us"), "{report}");
 }
+
+#[test]
+fn renames_and_links_during_the_command_end_with_the_policy_of_their_place() {
+    const FILES: usize = 300;
+    let cluster = Cluster::up(Options::default().separate());
+    let path = |path: String| cluster.path("us", path);
+    for dir in ["us/tree/sub", "us/plain"] {
+        fs::create_dir_all(path(dir.into())).unwrap();
+    }
+    for number in 0..FILES {
+        fs::write(path(format!("us/tree/sub/{number}")), "").unwrap();
+    }
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    cluster.sync_all();
+
+    let new_name = |number: usize| match number % 3 {
+        0 => format!("us/tree/sub/renamed-{number}"),
+        _ => format!("us/plain/{number}"),
+    };
+    std::thread::scope(|scope| {
+        let command = scope.spawn(|| cluster.globalfs(&["data", "set", "/us/tree", "--only", "ap"]));
+        for number in (0..FILES).rev() {
+            let old = path(format!("us/tree/sub/{number}"));
+            match number % 3 {
+                2 => fs::hard_link(old, path(new_name(number))).unwrap(),
+                _ => fs::rename(old, path(new_name(number))).unwrap(),
+            }
+        }
+        let done = command.join().unwrap();
+        assert!(matches!(done.status.code(), Some(0 | 6)), "{done:?}");
+    });
+
+    eventually("the promises to be kept", || {
+        cluster.globalfs(&["doctor"]).status.success().then_some(())
+    });
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let config = cluster.data().join("cluster.toml");
+        let client = fs_client::Client::from_config(config, fs_client::ConnectOptions::new("us"))
+            .await
+            .unwrap();
+        client.catch_up_with(client.group_id("us").unwrap()).await.unwrap();
+        for number in 0..FILES {
+            let policy = client.policy(&format!("/{}", new_name(number))).await.unwrap();
+            assert_eq!(policy.skips_volume, number % 3 == 0, "{}", new_name(number));
+        }
+        client.close().await.unwrap();
+    });
+}
+
+#[test]
+fn removed_tree_is_restored_with_a_policy_that_it_got_after_the_snapshot() {
+    let cluster = cluster_with_private_tree();
+    fs::create_dir(cluster.path("us", "us/later")).unwrap();
+    cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
+    cluster.globalfs_ok(&["data", "set", "/us/later", "--only", "ap"]);
+    fs::remove_dir(cluster.path("us", "us/later")).unwrap();
+
+    cluster.globalfs_ok(&["restore", "/us/later", "--from", "before"]);
+    assert_eq!(regions_in_effect(&cluster, "/us/later"), ["ap"]);
+}
+
+#[test]
+fn encrypted_subvolume_with_a_quota_can_leave_the_volume_out() {
+    let cluster = cluster_with_private_tree();
+    cluster.globalfs_ok(&[
+        "subvolume",
+        "create",
+        "/us/vault",
+        "--encrypt",
+        "--key-saved",
+        "--bytes",
+        "10MiB",
+    ]);
+    cluster.sync_all();
+    let (content, old) = write_blob(&cluster, "us/vault/old");
+    assert_eq!(holders(&cluster, &old), ["us", "eu"]);
+
+    cluster.globalfs_ok(&["data", "set", "/us/vault", "--only", "ap"]);
+    cluster.sync_all();
+    let (_, new) = write_blob(&cluster, "us/vault/new");
+    assert_eq!(holders(&cluster, &new), ["us", "ap"]);
+    cluster.globalfs_ok(&["data", "trim", "eu"]);
+    assert_eq!(holders(&cluster, &old), ["us", "ap"]);
+    assert!(fs::read(cluster.path("ap", "us/vault/old")).unwrap() == content);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+}

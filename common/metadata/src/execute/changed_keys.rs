@@ -63,6 +63,7 @@ fn file_with_same_content(op: &FsOp, done: &Done, group: GroupId) -> Option<Node
     let node = match (op, done) {
         (FsOp::SetAttr { node, set }, _) if set.size.is_none() => node,
         (FsOp::Rewrite(rewrite), _) => &rewrite.node,
+        (FsOp::SkipVolume { inode, .. }, _) => &inode.node,
         (
             FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }

@@ -545,6 +545,7 @@ impl<'s> Namespace<'s> {
             FsOp::Repair(repair) => self
                 .apply_repair(repair, agreement.time)
                 .map(|()| Some(Done::Nothing))?,
+            FsOp::SkipVolume { inode, policy } => self.apply_skip_volume(inode.node, policy)?,
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // `run_alone` executes all other operations.
             _ => None,
@@ -590,6 +591,7 @@ impl<'s> Namespace<'s> {
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
             FsOp::MoveInodes { inodes, to } => self.check_moves(inodes, *to, &mut part)?,
             FsOp::Repair(repair) => _ = verdict::note(&mut part.refusals, self.check_repair(repair))?,
+            FsOp::SkipVolume { inode, policy } => self.check_skip_volume(inode, policy, &mut part)?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
             // `run_alone` executes all other operations.
             _ => {}
@@ -657,6 +659,7 @@ impl<'s> Namespace<'s> {
             | FsOp::StageMove { .. }
             | FsOp::Batch(_)
             | FsOp::MoveInodes { .. }
+            | FsOp::SkipVolume { .. }
             | FsOp::Repair(_)
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };

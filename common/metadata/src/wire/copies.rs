@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::wire::row_codec;
 use crate::wire::sources::SourceChange;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
-use crate::wire::types::{BlobId, BlobRef, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{Attr, BlobId, BlobRef, FileKind, InodeId, NodeRef, TimeNs};
 
 /// Most regions of a policy.
 pub const REGIONS_MAX: usize = 64;
@@ -104,6 +104,14 @@ impl InodePolicy {
     #[must_use]
     pub fn covers(&self, other: &InodePolicy) -> bool {
         self.sync >= other.sync && other.regions.iter().all(|region| self.regions.contains(region))
+    }
+
+    /// Whether the inode `attr` with this policy leaves the volume's regions out if, and only if, `wanted` does. A file with
+    /// several names need not leave them out, because one of those may be elsewhere.
+    #[must_use]
+    pub fn treats_volume_as(&self, wanted: &InodePolicy, attr: &Attr) -> bool {
+        let has_other_names = attr.kind == FileKind::File && attr.nlink > 1;
+        self.skips_volume == wanted.skips_volume || (wanted.skips_volume && has_other_names)
     }
 
     /// The weakest policy that covers both, and treats the volume's regions as this one does.

@@ -250,6 +250,13 @@ impl FsOp {
                 names_of(inodes).for_each(|(parent, name)| footprint.entry(*parent, name));
                 inodes.iter().for_each(|inode| footprint.moved(inode.node, *to));
             }
+            FsOp::SkipVolume { inode, .. } => {
+                for (parent, name) in &inode.names {
+                    footprint.touch(parent.home, key_dirent(parent.ino, name), Mode::Read);
+                    footprint.touch(parent.home, key_inode(parent.ino), Mode::Read);
+                }
+                footprint.touch(inode.node.home, key_inode(inode.node.ino), Mode::Write);
+            }
             FsOp::Repair(repair) => {
                 repair
                     .names

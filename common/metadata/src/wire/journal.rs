@@ -188,6 +188,12 @@ impl FsOp {
                     .collect()
             }
             FsOp::MoveInode { parent, node, .. } => SmallVec::from([*parent, *node]),
+            FsOp::SkipVolume { inode, .. } => inode
+                .names
+                .iter()
+                .map(|(parent, _)| *parent)
+                .chain([inode.node])
+                .collect(),
             FsOp::MoveInodes { inodes, .. } => names_of(inodes)
                 .map(|(parent, _)| *parent)
                 .chain(inodes.iter().map(|inode| inode.node))

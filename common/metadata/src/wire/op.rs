@@ -572,7 +572,8 @@ pub enum FsOp {
     SetInodeData {
         /// The inode.
         node: NodeRef,
-        /// The new policy. One without regions removes the inode's policy.
+        /// The new policy. An empty one removes the inode's policy. It leaves the volume's regions out only if the
+        /// present one does too.
         policy: InodePolicy,
         /// The offset of this step; zero begins.
         from: u64,
@@ -673,6 +674,17 @@ pub enum FsOp {
         /// The change.
         change: ImportChange,
     },
+    /// Gives an inode a policy that leaves the volume's regions out, which no other update can begin. A file's pieces
+    /// follow by [`FsOp::SetInodeData`].
+    ///
+    /// With names, the outcome is `Busy` unless those are all that the inode has, and each is in a directory that leaves
+    /// the volume's regions out. Without names there is no condition.
+    SkipVolume {
+        /// The inode.
+        inode: NamedInode,
+        /// Its new policy.
+        policy: InodePolicy,
+    },
 }
 
 impl FsOp {
@@ -706,6 +718,7 @@ impl FsOp {
             }
             _ if self.has_tail() => COMPACTION_LEVEL,
             FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
+            FsOp::SkipVolume { .. } => VOLUME_POLICY_LEVEL,
             FsOp::SetInodeData { policy, .. } if policy.skips_volume => VOLUME_POLICY_LEVEL,
             FsOp::Policy {
                 change: PolicyChange::Pin { .. },

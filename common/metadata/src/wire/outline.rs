@@ -60,7 +60,7 @@ impl FsOp {
             _ if self.moves_into(group) => Stake::Takeover,
             // The inode's new group cannot execute without this group's part, and its old one may have done so already.
             _ if self.may_move_inode_of_other(group) => Stake::Takeover,
-            FsOp::Create { .. } => Stake::Nothing,
+            FsOp::Create { .. } | FsOp::SkipVolume { .. } => Stake::Nothing,
             // The other groups only confirm ancestors.
             FsOp::Rename {
                 from_parent,
@@ -179,6 +179,10 @@ impl FsOp {
             }
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => Outline {
                 nodes: SmallVec::from([*node]),
+                ..joint()
+            },
+            FsOp::SkipVolume { inode, .. } => Outline {
+                nodes: SmallVec::from([inode.node]),
                 ..joint()
             },
             FsOp::Import { change, .. } => Outline {

@@ -7,7 +7,7 @@ use multicast::ids::GroupId;
 use crate::wire::access::{AccessChange, is_machine_name};
 use crate::wire::birth::Birth;
 use crate::wire::compaction::{MovedRange, RANGES_MAX, REWRITES_MAX, Rewrite};
-use crate::wire::copies::{PolicyChange, REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
+use crate::wire::copies::{InodePolicy, PolicyChange, REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::imports::{ITEMS_MAX, ImportChange, ImportedContent};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
@@ -183,14 +183,17 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             .contains(&change.source.len())
             .then_some(())
             .ok_or(Errno::Malformed),
-        FsOp::SetInodeData { node, policy, .. } => {
-            policy_regions(&policy.regions)?;
-            let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);
-            if has_content && usize::from(policy.sync) <= policy.regions.len() {
-                Ok(())
-            } else {
-                Err(Errno::Invalid)
+        FsOp::SetInodeData { node, policy, .. } => inode_policy(*node, policy),
+        FsOp::SkipVolume { inode, policy } => {
+            let is_well_formed = inode.names.is_empty() || moves::is_well_formed(std::slice::from_ref(inode));
+            if !is_well_formed || !policy.skips_volume {
+                return Err(Errno::Malformed);
             }
+            for (parent, name) in &inode.names {
+                directory(*parent)?;
+                entry_name(name)?;
+            }
+            inode_policy(inode.node, policy)
         }
         FsOp::Missing { blobs, .. } => {
             let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(BlobRef::is_valid);
@@ -428,6 +431,16 @@ fn xattr(name: &[u8], value_bytes: usize) -> Result<(), Errno> {
         Err(Errno::TooBig)
     } else {
         Ok(())
+    }
+}
+
+fn inode_policy(node: NodeRef, policy: &InodePolicy) -> Result<(), Errno> {
+    policy_regions(&policy.regions)?;
+    let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);
+    if has_content && usize::from(policy.sync) <= policy.regions.len() {
+        Ok(())
+    } else {
+        Err(Errno::Invalid)
     }
 }
 

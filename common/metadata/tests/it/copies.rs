@@ -126,9 +126,19 @@ impl World {
             sync: 0,
             skips_volume: true,
         };
+        self.skip_volume(self.files[file], &[], &policy).unwrap();
         self.set_policy(self.files[file], &policy);
         self.own.insert(file, regions.to_vec());
         self.only.insert(file);
+    }
+
+    fn skip_volume(&mut self, node: NodeRef, names: &[(NodeRef, &str)], policy: &InodePolicy) -> Result<Done, OpError> {
+        let names = names.iter().map(|(dir, text)| (*dir, name(text))).collect();
+        let op = FsOp::SkipVolume {
+            inode: metadata::wire::moves::NamedInode { node, names },
+            policy: policy.clone(),
+        };
+        self.cluster.submit(S, &op)
     }
 
     fn wanted(&self, blob: BlobId) -> BTreeSet<u16> {
@@ -1043,4 +1053,44 @@ fn restore_of_an_earlier_state_gives_a_file_the_volumes_copies_back() {
     world.cluster = crate::history::restore(&world.cluster, before);
     world.finish_scan(HERE);
     assert_eq!(world.wanted(blob), [0, 1].into());
+}
+
+#[test]
+fn file_leaves_the_volume_out_only_with_all_its_names_in_directories_that_do() {
+    let only = InodePolicy {
+        skips_volume: true,
+        ..InodePolicy::default()
+    };
+    let refused = Err(OpError::Errno(Errno::Busy));
+    for moves_away in [false, true] {
+        let mut world = World::new();
+        for group in [HERE, THERE] {
+            world.set(group, &[1]);
+        }
+        let blob = world.write(0, 0, (0, 100));
+        if moves_away {
+            world.move_away(0);
+        }
+        let file = world.files[0];
+        let is_copied = |world: &World| world.places(file.home, blob).wanted().any(|region| region == 1);
+
+        world.set_policy(file, &only);
+        assert!(is_copied(&world), "an ordinary change cannot begin that");
+        assert_eq!(world.skip_volume(file, &[(ROOT, "0")], &only), refused);
+
+        world.skip_volume(ROOT, &[], &only).unwrap();
+        assert_eq!(world.skip_volume(file, &[(ROOT, "1")], &only), refused);
+        let link = FsOp::Link {
+            node: file,
+            parent: ROOT,
+            name: name("link"),
+        };
+        world.cluster.submit(S, &link).unwrap();
+        assert_eq!(world.skip_volume(file, &[(ROOT, "0")], &only), refused);
+
+        world.skip_volume(file, &[(ROOT, "0"), (ROOT, "link")], &only).unwrap();
+        world.set_policy(file, &only);
+        assert!(!is_copied(&world));
+        world.cluster.check();
+    }
 }

@@ -1488,7 +1488,14 @@ fn volume_policy_formats() -> Vec<u8> {
         skips_volume: true,
     };
     let marker = metadata::wire::registry::Record::Unification;
-    postcard::to_vec(&(only, pin, Done::NextBlob(blob), copies, marker.subject(), marker)).unwrap()
+    let skip = FsOp::SkipVolume {
+        inode: NamedInode {
+            node: ROOT,
+            names: Vec::new(),
+        },
+        policy: only,
+    };
+    postcard::to_vec(&(skip, pin, Done::NextBlob(blob), copies, marker.subject(), marker)).unwrap()
 }
 
 fn blob_check_formats() -> Vec<u8> {

@@ -321,22 +321,24 @@ impl<'a> Trees<'a> {
     /// Records in the intent that governs `dir` that its tree has inodes in these groups. The backup and the judge,
     /// which checks whether promises are kept, rely on that list.
     pub async fn note_groups(self, dir: NodeRef, groups: &BTreeSet<GroupId>) -> Result<()> {
+        self.revise_governing(dir, |intent| intent.groups.extend(groups)).await
+    }
+
+    /// Changes the intent that governs `dir`, if there is one, by compare-and-swap.
+    pub(super) async fn revise_governing(self, dir: NodeRef, change: impl Fn(&mut Intent)) -> Result<()> {
         if !self.has_registry() {
             return Ok(());
         }
         let located = self.locate(dir).await?;
         loop {
             let registry = self.registry().await?;
-            let Some(mut intent) = located
-                .governing(&registry)
-                .filter(|intent| !intent.groups.is_superset(groups))
-                .cloned()
-            else {
+            let Some(old) = located.governing(&registry) else {
                 return Ok(());
             };
-            intent.groups.extend(groups);
-            let version = registry.version_of(Subject::Tree(intent.top.ino));
-            if self.record(Record::Tree(intent), Some(version)).await? {
+            let mut new = old.clone();
+            change(&mut new);
+            let version = registry.version_of(Subject::Tree(old.top.ino));
+            if new == *old || self.record(Record::Tree(new), Some(version)).await? {
                 return Ok(());
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! A rename never takes copies away. It would have to walk the tree while others rename its parts, and a file that it left
 //! without the volume's regions outside the directory would lack copies that nobody asks for. So what follows the volume's
-//! policy cannot enter such a directory: the call fails with `EXDEV`, and the program copies.
+//! policy cannot enter such a directory: the call fails with `EXDEV`, and the program copies. If a mount
+//! misses that, because its view is old, the group records the inode and the steward audits the tree.
 //!
 //! What leaves the directory follows the volume's policy again, except for trees with an intent of their own. The group that
 //! executes the rename records the inode as *uncovered*, so the steward finishes that if the mount dies.

@@ -14,6 +14,7 @@ use futures::future::{BoxFuture, join_all};
 use metadata::wire::copies::{PolicyChange, Uncovered};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::IntentState;
 use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::UNREGISTERED_LEVEL;
@@ -120,6 +121,10 @@ impl<'a> Trees<'a> {
 
         if !wanted.skips_volume {
             self.include_volume(node).await?;
+        } else if !self.fs.writes().inode_policy(node).await?.skips_volume {
+            // Only a walk knows the inode's name, without which it cannot leave the volume's regions out.
+            self.revise_governing(parent, |intent| intent.state = IntentState::Applying)
+                .await?;
         }
         Ok(registered)
     }

@@ -21,6 +21,7 @@ use datastore::{BlobStore, Fallback, Region};
 use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, TASKS_MAX};
+use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -100,7 +101,44 @@ impl Writes<'_> {
         }
     }
 
-    /// Replaces an inode's own policy, and requests the copies of all that it has.
+    /// As `set_inode_policy`, and also has the inode leave the volume's regions out if the policy says so. That is not
+    /// checked against its place, so it is only for the top of a tree, or for an inode that nobody else can reach yet.
+    pub async fn assign_inode_policy(self, node: NodeRef, policy: &InodePolicy) -> FsResult<()> {
+        if policy.skips_volume {
+            self.skip_volume(node, &[], policy).await.map(drop)
+        } else {
+            self.set_inode_policy(node, policy).await
+        }
+    }
+
+    /// Gives an inode a policy that leaves the volume's regions out. Returns false, and changes nothing, unless `names` are
+    /// all its names and their directories leave those regions out.
+    pub async fn skip_volume(self, node: NodeRef, names: &[(NodeRef, Bytes)], policy: &InodePolicy) -> FsResult<bool> {
+        let mut facts = Facts::new(self.fs.timeouts.deadline);
+        loop {
+            let names = names.iter().map(|(dir, name)| (facts.at_home(*dir), name.clone()));
+            let op = FsOp::SkipVolume {
+                inode: NamedInode {
+                    node: facts.at_home(node),
+                    names: names.collect(),
+                },
+                policy: policy.clone(),
+            };
+            match self.fs.update(op, &mut facts).await {
+                Ok(Some(_)) => break,
+                Ok(None) => {}
+                Err(Errno::EBUSY) => return Ok(false),
+                Err(errno) => return Err(errno),
+            }
+        }
+        if node.kind == FileKind::File {
+            self.set_inode_policy(facts.at_home(node), policy).await?;
+        }
+        Ok(true)
+    }
+
+    /// Replaces an inode's own policy, and requests the copies of all that it has. It never makes the inode leave the
+    /// volume's regions out.
     pub async fn set_inode_policy(self, node: NodeRef, policy: &InodePolicy) -> FsResult<()> {
         let (mut from, mut facts) = (0, Facts::new(self.fs.timeouts.deadline));
         loop {

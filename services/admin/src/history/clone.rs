@@ -16,6 +16,7 @@ mod checks;
 mod parents;
 mod protection;
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -401,8 +402,22 @@ impl Job<'_> {
     }
 
     async fn tree_copy<'a>(&'a self, past: Past<'a>) -> fs_client::Result<TreeCopy<'a>> {
+        let registry = self.client.fs().trees().registry().await?;
+        let mut unmoved = BTreeSet::new();
+        for intent in registry.all_intents() {
+            if intent.policy.skips_volume
+                && Path::new(&intent.path).starts_with(self.plan.source)
+                && past
+                    .find(intent.path.as_bytes())
+                    .await?
+                    .is_some_and(|then| then.ino == intent.top.ino)
+            {
+                unmoved.insert(intent.top.ino);
+            }
+        }
         let confinement = Confinement {
-            registry: self.client.fs().trees().registry().await?,
+            registry,
+            unmoved,
             is_restore: self.plan.source == self.plan.target,
         };
         Ok(TreeCopy::new(

@@ -75,6 +75,8 @@ pub(super) struct Confinement {
     pub registry: Arc<Registry>,
     /// The source goes back to its own path, and all its intents with it. A clone takes only those of `--only` along.
     pub is_restore: bool,
+    /// The tops of those trees that had their present paths in the source already.
+    pub unmoved: BTreeSet<InodeId>,
 }
 
 impl Confinement {
@@ -375,7 +377,9 @@ impl<'a> TreeCopy<'a> {
         self.counter.advance(1);
         // The intent is today's. It may have got `--only` after the source's moment, and at another path.
         if let Some(intent) = self.confinement.intent_of_copy(&source, spot)
-            && (!intent.policy.skips_volume || self.past_policy(&source).await?.skips_volume)
+            && (!intent.policy.skips_volume
+                || self.confinement.unmoved.contains(&source.ino)
+                || self.past_policy(&source).await?.skips_volume)
         {
             spot = spot.under(intent);
         }
@@ -457,7 +461,7 @@ impl<'a> TreeCopy<'a> {
             ..inherited.filtered(|_| !is_confined)
         };
         if policy != inherited {
-            writes.set_inode_policy(dir, &policy).await?;
+            writes.assign_inode_policy(dir, &policy).await?;
         }
         Ok(())
     }
@@ -736,7 +740,7 @@ impl<'a> TreeCopy<'a> {
         let is_needed = !policy.is_empty() || self.has_only_trees;
         if is_needed && matches!(node.kind, FileKind::File | FileKind::Directory) {
             self.totals.borrow_mut().has_sync |= policy.sync > 0;
-            self.client.fs().writes().set_inode_policy(node, &policy).await?;
+            self.client.fs().writes().assign_inode_policy(node, &policy).await?;
         }
         Ok(())
     }

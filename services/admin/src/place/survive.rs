@@ -84,7 +84,12 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     let members = status::members(cluster, &nodes);
     check_tree(operator, &members, plan.path, known).await?;
-    check_no_only_tree_below(operator, plan.path).await?;
+    let enforcer = Enforcer {
+        client,
+        cluster,
+        progress,
+    };
+    check_no_only_tree_below(&enforcer, plan.path).await?;
     let voters = choose_voters(operator, known, &regions).await?;
 
     // Price updates as if the chosen voters were a group already, under a reserved id.
@@ -111,11 +116,6 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
             ..report
         });
     }
-    let enforcer = Enforcer {
-        client,
-        cluster,
-        progress,
-    };
     enforcer.await_equal_policies().await?;
     for region in &regions {
         // This also stamps a new bucket; replicators write to no other.
@@ -170,20 +170,13 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
 }
 
 /// Fails if a tree of `--only` below the path would be copied to regions that were not named for it.
-async fn check_no_only_tree_below(operator: &Operator<'_>, path: &str) -> Result {
-    let trees = operator.client.fs().trees();
-    let top = estimate::directory(operator.client, path).await?.ino;
-    let registry = operator.client.registry().await.map_err(connect::client_failure)?;
-    for intent in registry.intents().filter(|intent| intent.policy.skips_volume) {
-        // Its path is only a hint, but spares the search in groups that have nothing to do with this tree.
-        if !std::path::Path::new(&intent.path).starts_with(path) || intent.top.ino == top || intent.survival.is_some() {
-            continue;
-        }
-        let found = trees
-            .find(intent.top, &intent.path)
-            .await
-            .map_err(connect::client_failure)?;
-        if let Some(nested) = found.filter(|found| found.is_below(top)) {
+async fn check_no_only_tree_below(enforcer: &Enforcer<'_>, path: &str) -> Result {
+    let change = enforcer.begin_change(path).await?;
+    if !change.registry.has_tree_that_skips_volume() {
+        return Ok(());
+    }
+    for (nested, _) in change.nested().await.map_err(connect::client_failure)? {
+        if nested.policy.skips_volume && nested.survival.is_none() {
             let problem = format!(
                 "{} has a policy with --only, and --survive would copy it to further regions: move it out, or end that with `globalfs data set --none`",
                 cluster::text::plain(&nested.path)

@@ -29,15 +29,15 @@ use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use fs_client::connect::{ClientOptions, client_failure, path_failure};
 use fs_client::fs::{Located, Visit, Walk};
-use fs_client::{Client, FileKind, GroupId, MoveProgress, TreeChange, Watcher};
-use health::promises::{describe, is_followed_by};
+use fs_client::{Client, FileKind, GroupId, InodePolicy, MoveProgress, TreeChange, Watcher};
+use health::promises::{describe, is_followed_by, some_of};
 use maintenance_core::promise::Promise;
 use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
-use metadata::wire::types::{InodeId, TimeNs};
+use metadata::wire::types::{InodeId, NodeRef, TimeNs};
 
 use crate::subvolume::quota;
 
-/// The most passes that move the inodes of a surviving tree. One pass can miss entries that are renamed meanwhile.
+/// The most passes that mend a tree. One pass can miss entries that are renamed meanwhile.
 const PASSES_MAX: usize = 3;
 /// The most strays that an audit lists.
 const STRAYS_MAX: usize = 1000;
@@ -57,8 +57,12 @@ pub(crate) struct Audit {
     pub groups: BTreeSet<GroupId>,
     /// The paths of the first entries that do not follow the intent.
     pub strays: Vec<String>,
+    /// The paths of the first files that follow the volume's policy in a tree of `--only`, because they have other names.
+    pub linked: Vec<String>,
     /// True if inodes below the top have intents of their own.
     pub has_nested: bool,
+    /// The tree leaves the volume's regions out.
+    pub skips_volume: bool,
     /// The number of inodes that were moved into the group of a surviving tree.
     pub moved: u64,
     /// True if the tree has `sync`, and too few regions have the logs of its groups yet.
@@ -149,8 +153,12 @@ impl Enforcer<'_> {
     pub async fn audit(&self, registry: &Registry, top: &Located, intent: &Intent, mends: bool) -> Result<Audit> {
         let fs = self.client.fs();
         let wanted = &intent.policy.filtered(|region| !self.cluster.is_removed(region));
-        let audit = &RefCell::new(Audit::default());
-        let check = |visit: Visit<Arc<str>>| async move {
+        let audit = &RefCell::new(Audit {
+            skips_volume: wanted.skips_volume,
+            ..Audit::default()
+        });
+        // A directory passes down its path and itself.
+        let check = |visit: Visit<(Arc<str>, NodeRef)>| async move {
             if let Some(nested) = registry.intent(visit.node.ino).filter(|_| visit.depth > 0)
                 && (client_core::intents::is_inside(nested, &top.path) || fs.attrs().attr(visit.node).await?.nlink == 1)
             {
@@ -172,13 +180,27 @@ impl Enforcer<'_> {
                     || !policy.covers(wanted)
                     || copies::lacks_requests(self.client, &attr, wanted).await?)
             {
-                // An audit only adds copies, so it never has an inode leave the volume's regions out.
                 policy = policy.union(wanted);
                 policy.skips_volume &= wanted.skips_volume;
                 fs.writes().set_inode_policy(attr.node(), &policy).await?;
             }
 
-            let path = visit.path_in(&visit.above);
+            let (parent_path, parent) = &visit.above;
+            // Only a command sets the top of an intent, so an outdated steward cannot take copies from a tree.
+            if mends && !policy.treats_volume_as(wanted, &attr) && attr.ino != intent.top.ino {
+                let confined = InodePolicy {
+                    skips_volume: true,
+                    ..policy.clone()
+                };
+                // Any other top is a clone that is still being built.
+                let mut names = Vec::new();
+                if visit.depth > 0 {
+                    names.push((*parent, visit.name.clone()));
+                }
+                policy.skips_volume = fs.writes().skip_volume(attr.node(), &names, &confined).await?;
+            }
+
+            let path = visit.path_in(parent_path);
             // Rules of `place auto` place new directories in further groups.
             let rules = self
                 .cluster
@@ -191,10 +213,14 @@ impl Enforcer<'_> {
                     .flat_map(|rule| rule.groups.values().copied())
                     .chain([attr.home, attr.placement]),
             );
-            if !is_followed_by(self.cluster, intent, &attr, &policy) && audit.strays.len() < STRAYS_MAX {
-                audit.strays.push(path.clone());
+            if !is_followed_by(self.cluster, intent, &attr, &policy) {
+                if audit.strays.len() < STRAYS_MAX {
+                    audit.strays.push(path.clone());
+                }
+            } else if wanted.skips_volume && !policy.skips_volume && audit.linked.len() < STRAYS_MAX {
+                audit.linked.push(path.clone());
             }
-            Ok(Some(path.into()))
+            Ok(Some((path.into(), attr.node())))
         };
 
         if !wanted.is_empty() {
@@ -203,7 +229,7 @@ impl Enforcer<'_> {
                 .trees()
                 .walk(
                     Walk::ALL,
-                    (top.attr.node(), top.path.as_str().into()),
+                    (top.attr.node(), (top.path.as_str().into(), top.attr.node())),
                     check,
                     shown(&counter),
                 )
@@ -222,7 +248,15 @@ impl Enforcer<'_> {
             .await
             .map_err(client_failure)?;
         let Some(survival) = &intent.survival else {
-            return self.audit(&change.registry, top, intent, true).await;
+            // An entry that is renamed during one pass cannot leave the volume's regions out, but can in the next.
+            let mut audit = self.audit(&change.registry, top, intent, true).await?;
+            for _ in 1..PASSES_MAX {
+                if audit.strays.is_empty() {
+                    break;
+                }
+                audit = self.audit(&change.registry, top, intent, true).await?;
+            }
+            return Ok(audit);
         };
         let group = self.cluster.group(&self.cluster.group_name(survival.group))?;
 
@@ -300,8 +334,24 @@ impl Enforcer<'_> {
     /// Settles all intents that a change has written, which `rewritten` names by their tops.
     pub async fn settle_all(&self, rewritten: impl IntoIterator<Item = InodeId>) -> Result {
         for top in rewritten {
+            let audit = self.settle(top, None).await?;
+            if !audit.linked.is_empty() {
+                self.progress.warn(format!(
+                    "these files are still copied to the volume's regions, because they also have names outside trees of --only: {}",
+                    some_of(audit.linked.iter().map(|path| plain(path)))
+                ));
+            }
+            if audit.skips_volume
+                && let Some(stray) = audit.strays.first()
+            {
+                let problem = format!(
+                    "{} does not have the policy yet, perhaps because it keeps being renamed: the nodes continue, and `globalfs doctor` ends with 0 when it has",
+                    plain(stray)
+                );
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            }
             // Until enough regions have the logs, a failover could discard the change itself, so report no success.
-            if self.settle(top, None).await?.awaits_logs {
+            if audit.awaits_logs {
                 let problem = "the change is made, but has not reached enough regions to outlive this one: the nodes \
                                continue, and `globalfs doctor` ends with 0 when it has";
                 return Err(Failure::new(ErrorKind::Incomplete, problem));
@@ -367,8 +417,6 @@ fn merged(seen: &Intent, present: &Intent, mut next: Intent) -> Option<Intent> {
 #[cfg(test)]
 mod tests {
     use client_core::intents;
-    use fs_client::InodePolicy;
-    use metadata::wire::types::NodeRef;
 
     use super::*;
 

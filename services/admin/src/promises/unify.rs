@@ -89,12 +89,16 @@ impl GroupPolicies {
         if own.skips_volume || !self.others.contains_key(&group) {
             return own.clone();
         }
-        let mut policy = own.union(&InodePolicy {
+        self.with_regions_of(own, group, self.volume_exceeds(self.regions_of(group)))
+    }
+
+    fn with_regions_of(&self, own: &InodePolicy, group: GroupId, skips_volume: bool) -> InodePolicy {
+        let of_group = InodePolicy {
             regions: self.regions_of(group).to_vec(),
-            ..InodePolicy::default()
-        });
-        policy.skips_volume = self.volume_exceeds(&policy.regions);
-        policy
+            sync: 0,
+            skips_volume,
+        };
+        of_group.union(own)
     }
 }
 
@@ -222,15 +226,25 @@ impl Enforcer<'_> {
     ) -> fs_client::Result<Option<Above>> {
         let fs = self.client.fs();
         let node: NodeRef = visit.node;
-        if node.kind == FileKind::File && !policies.others.contains_key(&node.home) {
+        let is_in_only_tree = visit.above.policy.skips_volume;
+        if node.kind == FileKind::File && !policies.others.contains_key(&node.home) && !is_in_only_tree {
             return Ok(None);
         }
 
-        let group = group_of_contents(&*fs.attrs().attr(node).await?);
+        let attr = fs.attrs().attr(node).await?;
+        let group = group_of_contents(&attr);
         let own = fs.writes().inode_policy(node).await?;
-        let policy = policies.converted(&own, group);
+        let mut policy = policies.converted(&own, group);
+        // A file of another group must treat the volume's regions as its directory does. It then names them itself.
+        if node.kind == FileKind::File
+            && is_in_only_tree
+            && !policy.treats_volume_as(&visit.above.policy, &attr)
+            && registry.intent(node.ino).is_none()
+        {
+            policy = policies.with_regions_of(&own, group, true);
+        }
         if policy != own {
-            fs.writes().set_inode_policy(node, &policy).await?;
+            fs.writes().assign_inode_policy(node, &policy).await?;
         }
 
         let path = visit.path_in(&visit.above.path);

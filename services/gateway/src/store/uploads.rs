@@ -144,7 +144,7 @@ impl View {
             let policy = writes.inode_policy(near.node()).await?;
             let present = writes.inode_policy(dir.node()).await?;
             if !present.covers(&policy) || present.skips_volume != policy.skips_volume {
-                match writes.set_inode_policy(dir.node(), &policy).await {
+                match writes.assign_inode_policy(dir.node(), &policy).await {
                     Ok(()) | Err(Errno::EPERM | Errno::EACCES) => {}
                     Err(errno) => return Err(errno.into()),
                 }

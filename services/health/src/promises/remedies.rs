@@ -222,6 +222,9 @@ fn remedy_for_one(
         (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => {
             renewal(cluster, intent, Remedy::advice(RELEASE_ENTRIES))
         }
+        (Finding::Uncovered(_), Holder::Tree(intent)) if intent.policy.skips_volume => {
+            renewal(cluster, intent, Remedy::default())
+        }
         (Finding::Uncovered(_), Holder::Tree(intent)) => {
             Remedy::advice("If you meant that, repeat their own `data set`. Otherwise run").then(&[
                 "data",

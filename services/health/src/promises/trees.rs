@@ -27,15 +27,15 @@ const TREES_AT_ONCE: usize = 256;
 /// The removal of a promised tree is reported for this long.
 const REMOVAL_AGE_MAX: Duration = Duration::from_hours(24);
 
-/// Whether an inode with this policy has what an intent asks for. Removed regions do not count. An inode may follow the
-/// volume's policy although the intent leaves that out, because it can have another name elsewhere.
+/// Whether an inode with this policy has what an intent asks for. Removed regions do not count.
 pub fn is_followed_by(cluster: &Cluster, intent: &Intent, attr: &Attr, policy: &InodePolicy) -> bool {
     let is_placed = intent
         .survival
         .as_ref()
         .is_none_or(|survival| [attr.home, attr.placement] == [survival.group; 2]);
-    let lacks_volume = policy.skips_volume && !intent.policy.skips_volume;
-    is_placed && !lacks_volume && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
+    is_placed
+        && policy.treats_volume_as(&intent.policy, attr)
+        && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
 }
 
 /// The inode that has taken a removed tree's path together with its policy, as a clone does, and lacks only the intent.
@@ -182,8 +182,7 @@ async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &
         return Ok(Tree::Superseded);
     }
     let policy = client.fs().writes().inode_policy(successor.attr.node()).await?;
-    let has_rejoined_volume = intent.policy.skips_volume && !policy.skips_volume;
-    if has_rejoined_volume || !is_followed_by(cluster, intent, &successor.attr, &policy) {
+    if !is_followed_by(cluster, intent, &successor.attr, &policy) {
         return Ok(Tree::Replaced);
     }
 

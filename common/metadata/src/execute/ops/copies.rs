@@ -174,7 +174,13 @@ impl Namespace<'_> {
     /// Sets an inode's policy, and applies it to some of a file's pieces from an offset on.
     pub(crate) fn set_inode_data(&mut self, node: NodeRef, policy: &InodePolicy, from: u64) -> OpResult<Done> {
         let row = self.subject(node)?;
-        if self.inode_policy(&row.attr)? != *policy {
+        let present = self.inode_policy(&row.attr)?;
+        // The sender may have read the policy before a rename gave the inode the volume's regions back.
+        let policy = &InodePolicy {
+            skips_volume: policy.skips_volume && present.skips_volume,
+            ..policy.clone()
+        };
+        if present != *policy {
             self.put_inode_policy(node, policy)?;
         }
 
@@ -276,7 +282,7 @@ impl Namespace<'_> {
         let mut known = self.copies_of(blob.id)?;
         if known.skips_volume && how != Reference::Scanned && !own.skips_volume {
             known.skips_volume = false;
-            self.put_copies(blob.id, &known)?;
+            self.mark(blob.id, false)?;
         }
         let suspensions = copies::suspensions(self.store)?.regions;
         let named = known.applying(&volume).iter().chain(&own.regions).copied();
@@ -329,6 +335,9 @@ impl Namespace<'_> {
             return Ok(());
         }
         known.skips_volume = skips_volume;
+        if !skips_volume {
+            self.update_index(blob, &known)?;
+        }
         self.put_copies(blob, &known)
     }
 
@@ -738,7 +747,8 @@ impl Namespace<'_> {
     }
 
     fn put_copies(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
-        if self.level >= VOLUME_POLICY_LEVEL {
+        // Only `mark` takes a blob out of the index, so that all other blobs need no further read.
+        if known.skips_volume {
             self.update_index(blob, known)?;
         }
         let key = keys::copies(blob);

@@ -82,9 +82,9 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
         .filter(|entrance| matches!(entrance.node.kind, FileKind::File | FileKind::Directory))
 }
 
-/// Whether an inode with the policy `own` is kept wherever its directory's policy asks.
-fn meets(own: &InodePolicy, wanted: &InodePolicy) -> bool {
-    own.covers(wanted) && (wanted.skips_volume || !own.skips_volume)
+/// Whether an inode with the policy `own` is kept wherever its directory's policy asks, and nowhere that it rules out.
+fn meets(attr: &Attr, own: &InodePolicy, wanted: &InodePolicy) -> bool {
+    own.covers(wanted) && own.treats_volume_as(wanted, attr)
 }
 
 impl Namespace<'_> {
@@ -214,14 +214,14 @@ impl Namespace<'_> {
     fn is_covered(&self, attr: &Attr, entry: &Uncovered) -> Result<bool, Error> {
         let wanted = self.inode_policy(&self.owned_inode(entry.parent.ino)?.attr)?;
         if attr.home == self.group {
-            return Ok(meets(&self.inode_policy(attr)?, &wanted));
+            return Ok(meets(attr, &self.inode_policy(attr)?, &wanted));
         }
 
         // The inode is in another group, which has sent its policies with its contribution.
         let reported = self.command.protection.inodes.iter().find(|(ino, _)| *ino == attr.ino);
         let Coverage { own, of_group } = reported.map(|(_, coverage)| coverage.clone()).unwrap_or_default();
         let has_region = |region: &u16| own.regions.contains(region) || of_group.contains(region);
-        Ok(meets(&own, &wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
+        Ok(meets(attr, &own, &wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
     }
 
     /// The regions of this group's own policy.

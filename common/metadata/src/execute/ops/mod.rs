@@ -45,6 +45,7 @@ mod rename;
 mod rewinding;
 mod scope;
 mod setattr;
+mod skip_volume;
 mod sources;
 mod subvolume;
 mod topology;

@@ -42,15 +42,7 @@ impl Namespace<'_> {
             (XattrCondition::Replace, None) => return Err(EarlyExit::errno(Rank::NameMissing, Errno::NoXattr)),
             _ => {}
         }
-        let freed = before.as_ref().map_or(0, |before| stored_bytes(name, before));
-        let bytes = row
-            .xattr_bytes
-            .saturating_sub(freed)
-            .saturating_add(stored_bytes(name, value));
-        if bytes > XATTRS_BYTES_MAX || (before.is_none() && row.attr.xattrs >= XATTRS_MAX) {
-            return Err(EarlyExit::errno(Rank::Limit, Errno::NoSpace));
-        }
-        row.xattr_bytes = bytes;
+        row.xattr_bytes = xattr_bytes_with(&row, name, before.as_deref(), value)?;
         row.attr.xattrs += u32::from(before.is_none());
         self.touch(now).changed(&mut row.attr);
         self.put_inode(&row)?;
@@ -133,6 +125,19 @@ impl Namespace<'_> {
 
 fn is_acl(name: &[u8]) -> bool {
     name == acl::ACCESS || name == acl::DEFAULT
+}
+
+/// The bytes of an inode's xattrs after the value `before` has been replaced. Refuses if that exceeds a limit.
+pub(super) fn xattr_bytes_with(row: &InodeRow, name: &[u8], before: Option<&[u8]>, value: &[u8]) -> OpResult<u32> {
+    let freed = before.map_or(0, |before| stored_bytes(name, before));
+    let bytes = row
+        .xattr_bytes
+        .saturating_sub(freed)
+        .saturating_add(stored_bytes(name, value));
+    if bytes > XATTRS_BYTES_MAX || (before.is_none() && row.attr.xattrs >= XATTRS_MAX) {
+        return Err(EarlyExit::errno(Rank::Limit, Errno::NoSpace));
+    }
+    Ok(bytes)
 }
 
 /// An xattr's size as counted against the limit. Both lengths are bounded far below 32 bits.

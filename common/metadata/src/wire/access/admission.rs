@@ -373,6 +373,7 @@ impl Welcome {
             | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::SetInodeData { .. }
+            | FsOp::SkipVolume { .. }
             | FsOp::Missing { .. }
             | FsOp::Rewrite(_)
             | FsOp::RewriteMany { .. }

@@ -119,11 +119,11 @@ impl Job<'_> {
                 state: IntentState::Applying,
                 ..old.clone()
             };
-            // An intent that comes back from the past also gains what was asked for while its tree was gone.
             intent.policy.skips_volume &= successor.skips_volume;
             if passed.is_none() {
                 intent.survival = None;
             } else if successor.replaced != Some(old.top.ino) {
+                // An intent that comes back from the past also gains what was asked for while its tree was gone.
                 let copy = trees.find(successor.copy, "/").await.map_err(client_failure)?;
                 let later = registry
                     .all_intents()
