@@ -192,14 +192,17 @@ async fn load_backup(
     }
 
     let run = rand::random();
+    let mut has_lost_reply = false;
     loop {
         let request = Operation::CatchUp { group: group.id, run };
-        let why = match operator
-            .client
-            .operate(from.id, request)
-            .await
-            .map_err(client_failure)?
-        {
+        let reply = operator.client.operate(from.id, request).await;
+        // When the node takes the backup's state it disconnects its clients, perhaps while this question is under way.
+        if reply.is_err() && !has_lost_reply {
+            has_lost_reply = true;
+            tokio::time::sleep(PAUSE).await;
+            continue;
+        }
+        let why = match reply.map_err(client_failure)? {
             Reply::Operated(Operated::CatchingUp) => {
                 tokio::time::sleep(PAUSE).await;
                 continue;
