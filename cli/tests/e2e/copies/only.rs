@@ -71,9 +71,7 @@ fn renames_and_links_never_take_copies_away_or_widen_the_tree() {
     fs::hard_link(path("us/private/linked"), path("us/link")).unwrap();
 
     assert_eq!(holders(&cluster, &leaving), ["us", "eu", "ap"]);
-    eventually("the linked file to follow the volume", || {
-        (regions_in_effect(&cluster, "/us/link") == ["eu", "ap"]).then_some(())
-    });
+    assert_eq!(regions_in_effect(&cluster, "/us/link"), ["eu", "ap"]);
     cluster.globalfs_ok(&["data", "set", "/us/private", "--only", "ap"]);
     assert_eq!(holders(&cluster, &linked), ["us", "eu", "ap"]);
 

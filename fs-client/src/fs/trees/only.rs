@@ -31,10 +31,10 @@ impl Trees<'_> {
         Err(Errno::EXDEV.into())
     }
 
-    /// Completes a rename that may have left a directory of `--only`.
-    pub(super) async fn conclude_crossing(self, node: NodeRef, from: NodeRef, to: NodeRef) -> Result<()> {
+    /// Completes a rename or a link that may have led out of a directory of `--only`.
+    pub(super) async fn conclude_crossing(self, node: NodeRef, to: NodeRef) -> Result<()> {
         // A tenant may set no policy, so it leaves that to the steward.
-        if self.fs.tenancy.is_some() || !self.skips_volume(from).await? || self.skips_volume(to).await? {
+        if self.fs.tenancy.is_some() || !self.skips_volume(node).await? || self.skips_volume(to).await? {
             return Ok(());
         }
         self.repair(uncovered(node, to)).await

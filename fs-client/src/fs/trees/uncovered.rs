@@ -46,7 +46,7 @@ impl<'a> Trees<'a> {
         let entry = uncovered(node, to);
         // Most directories have no policy, and their renames must need no further request.
         let has_no_policy = |dir: NodeRef| directories.iter().any(|attr| attr.ino == dir.ino && attr.xattrs == 0);
-        let may_cross_only = from.is_some_and(|from| !(has_no_policy(from) && has_no_policy(to)));
+        let may_cross_only = !from.is_some_and(has_no_policy);
 
         Box::pin(async move {
             let is_tool = self.fs.blobs.is_none();
@@ -59,11 +59,8 @@ impl<'a> Trees<'a> {
                     self.repair(entry).await?;
                 }
                 // Nothing waits for the volume's policy, and the steward makes up for a failure.
-                if may_cross_only
-                    && let Some(from) = from
-                    && let Err(error) = self.conclude_crossing(node, from, to).await
-                {
-                    tracing::warn!(ino = node.ino.0, %error, "a renamed file may lack the policy of its new place; see `globalfs doctor`");
+                if may_cross_only && let Err(error) = self.conclude_crossing(node, to).await {
+                    tracing::warn!(ino = node.ino.0, %error, "a renamed or linked file may lack the policy of its new place; see `globalfs doctor`");
                 }
                 Ok(())
             };

@@ -386,6 +386,15 @@ async fn origin_of(client: &Client, path: String) -> Option<usize> {
 /// Checks that no file has left the volume's regions out unless its directory has. Renames, links and interrupted commands
 /// all change that choice, and a file that keeps it outside a tree of `--only` lacks copies that nobody asks for.
 pub fn volume_policy(world: &World) -> Checked {
+    // A mount mends its link before the call returns. A link that was sent without one has to wait for the steward.
+    if world.model.lock().bare_links.is_empty() {
+        check_volume_policy(world)
+    } else {
+        eventually(PATIENCE, || check_volume_policy(world))
+    }
+}
+
+fn check_volume_policy(world: &World) -> Checked {
     let paths = Vec::from_iter(world.model.lock().files.keys().cloned());
     if paths.is_empty() {
         return Ok(());
