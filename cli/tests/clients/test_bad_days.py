@@ -137,3 +137,16 @@ def test_reply_waits_for_the_copies_of_a_policy(cluster, s3, bucket, files, size
     s3.put_object(Bucket=bucket, Key="d/f", Body=bytes(size))
     copied = [path for path in (cluster.root / "buckets/us").rglob("????-*-*") if path.name not in before]
     assert sum(path.stat().st_size for path in copied) >= size
+
+
+def test_parts_stay_within_a_tree_of_only_while_the_bucket_gets_a_policy(cluster, s3, bucket, files):
+    (files() / "private").mkdir()
+    cluster.command("data", "set", files() / "private", "--only", "eu")
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="private/f")["UploadId"]
+    cluster.command("data", "set", files(), "--regions", "eu,us")
+
+    before = cluster.blobs()
+    s3.upload_part(Bucket=bucket, Key="private/f", UploadId=upload, PartNumber=1, Body=os.urandom(5 * MIB))
+    cluster.command("data", "status", "--wait")
+    assert not [path for path in (cluster.root / "buckets/us").rglob("????-*-*") if path.name not in before]
+    s3.abort_multipart_upload(Bucket=bucket, Key="private/f", UploadId=upload)

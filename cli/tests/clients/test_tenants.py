@@ -346,6 +346,21 @@ def test_gateway_key_of_a_tenant_uploads_in_parts(cluster, tenant):
     assert sorted(os.listdir(cluster.mounted(tenant.path))) == ["far", "from-above", "near"]
 
 
+def test_parts_of_a_tenant_are_refused_if_they_would_leave_a_tree_of_only(cluster, tenant):
+    keys = cluster.operator / "gateway.keys"
+    key = cluster.json("gateway", "key", "add", tenant.name, "--keys", keys, "--tenant", tenant.name)
+    private = f"{tenant.path}/private"
+    cluster.mounted(private).mkdir()
+    cluster.command("data", "set", private, "--only", "eu")
+    with Gateway(cluster, "eu", "--bucket", f"own={tenant.path}", "--bucket", f"private={private}") as gateway:
+        s3 = s3_client(gateway.endpoint, key)
+        with pytest.raises(s3.exceptions.ClientError, match="--only"):
+            s3.create_multipart_upload(Bucket="own", Key="private/f")
+        assert "Uploads" not in s3.list_multipart_uploads(Bucket="own")
+        s3.upload_fileobj(io.BytesIO(CONTENT * 2), "private", "f")
+        assert read(s3, "own", "private/f") == CONTENT * 2
+
+
 def test_gateway_divides_its_memory_among_the_tenants_of_its_keys(cluster, tenant, monkeypatch):
     def add(one):
         return cluster.json("gateway", "key", "add", one.name, "--keys", keys, "--tenant", one.name)

@@ -57,6 +57,13 @@ pub fn is_inside(nested: &Intent, path: &str) -> bool {
     nested.top.kind == FileKind::Directory || Path::new(&nested.path).starts_with(path)
 }
 
+/// Whether a path belongs to an unfinished upload of the gateway. Its parts have the policy of the object's directory, and
+/// not that of their own place.
+#[must_use]
+pub fn is_in_upload(path: &str) -> bool {
+    path.contains("/.globalfs-uploads/")
+}
+
 /// Whether commands on the directories above must leave the tree protected.
 #[must_use]
 pub fn is_shielded(intent: &Intent) -> bool {

@@ -158,6 +158,9 @@ impl TreeChange<'_> {
             }
 
             let present = fs.writes().inode_policy(node).await?;
+            if present.skips_volume && depth > 0 && intents::is_in_upload(&path) {
+                return Ok(None);
+            }
             let mut policy = next(&present);
             let mut names = Vec::new();
             if depth > 0 {

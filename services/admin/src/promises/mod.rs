@@ -172,6 +172,13 @@ impl Enforcer<'_> {
             } else {
                 wanted.clone()
             };
+            let (parent_path, parent) = &visit.above;
+            let path = visit.path_in(parent_path);
+            // The parts of an upload into a nested tree of `--only` must not get this tree's regions.
+            if policy.skips_volume && visit.depth > 0 && client_core::intents::is_in_upload(&path) {
+                return Ok(None);
+            }
+
             // A large file's copies are requested in several updates, so after an interruption the file may have the
             // policy but lack some requests.
             let lacks_volume = policy.skips_volume && !wanted.skips_volume;
@@ -185,7 +192,6 @@ impl Enforcer<'_> {
                 fs.writes().set_inode_policy(attr.node(), &policy).await?;
             }
 
-            let (parent_path, parent) = &visit.above;
             // Only a command sets the top of an intent, so an outdated steward cannot take copies from a tree.
             if mends && !policy.treats_volume_as(wanted, &attr) && attr.ino != intent.top.ino {
                 let confined = InodePolicy {
@@ -200,7 +206,6 @@ impl Enforcer<'_> {
                 policy.skips_volume = fs.writes().skip_volume(attr.node(), &names, &confined).await?;
             }
 
-            let path = visit.path_in(parent_path);
             // Rules of `place auto` place new directories in further groups.
             let rules = self
                 .cluster

@@ -139,12 +139,20 @@ impl View {
 
         if let Some(near) = near {
             // The parts get the data policy of the object's directory, so that an acknowledged part is as safe as its
-            // object will be. A tenant may set no policy, so a refusal is ignored.
+            // object will be. A tenant may set no policy, so its parts keep that of the top.
             let writes = self.client().fs().writes();
             let policy = writes.inode_policy(near.node()).await?;
             let present = writes.inode_policy(dir.node()).await?;
-            if !present.covers(&policy) || present.skips_volume != policy.skips_volume {
+            let would_spread = policy.skips_volume && !(present.skips_volume && policy.covers(&present));
+            if would_spread || !present.covers(&policy) || present.skips_volume != policy.skips_volume {
                 match writes.assign_inode_policy(dir.node(), &policy).await {
+                    Err(Errno::EPERM | Errno::EACCES) if would_spread => {
+                        self.names().remove(parent.node(), name, true).await?;
+                        refuse!(
+                            AccessDenied,
+                            "a tenant's parts would be copied beyond the regions of the object's directory, which has a policy with --only: upload the object whole, or serve that directory as a bucket"
+                        );
+                    }
                     Ok(()) | Err(Errno::EPERM | Errno::EACCES) => {}
                     Err(errno) => return Err(errno.into()),
                 }
