@@ -153,3 +153,16 @@ fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     );
     assert!(fs::read(cluster.second_mount("ap", &[]).join("us/copied")).unwrap() == copied);
 }
+
+#[test]
+fn new_bucket_has_the_synced_files_when_the_command_ends() {
+    let cluster = Cluster::with(Options::default().separate(), &[("replicate", "\"0\"")]);
+    fs::create_dir(cluster.path("us", "us/orders")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/orders", "--regions", "us,eu", "--sync", "1"]);
+    cluster.sync_all();
+    let (_, blob) = super::write_blob(&cluster, "us/orders/file");
+
+    let new_bucket = bucket(&cluster, "new");
+    cluster.globalfs_ok(&["region", "set", "eu", "--bucket", new_bucket.to_str().unwrap()]);
+    assert!(super::blobs_in(&new_bucket).contains(&blob), "no replicator runs");
+}

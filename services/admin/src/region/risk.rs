@@ -67,6 +67,8 @@ pub struct Risk<'a> {
     pub policies: Vec<String>,
     /// The blobs that would be lost.
     pub blobs: Vec<BlobRef>,
+    /// For a departure, the blobs in the region's bucket for which `--sync` may count on that copy.
+    pub synced_blobs: Vec<BlobRef>,
     /// The part of `blobs` that only past versions of files need.
     pub past: PastRisk,
     /// Why the list may be too long or too short.
@@ -299,6 +301,14 @@ async fn assess_with<'a>(
     let mut blobs = Blobs::new();
     let mut slices = Unrecorded::default();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
+    // A survey does not say which files have `sync`. Such a file names at least the regions of an intent with it.
+    let mut synced_policies = Vec::new();
+    if departs {
+        let registry = operator.client.registry().await.map_err(connect::client_failure)?;
+        let policies = registry.intents().map(|intent| &intent.policy);
+        synced_policies.extend(policies.filter(|policy| policy.sync > 0).cloned());
+    }
+    let mut synced_blobs = BTreeSet::new();
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
     // For a departure, `Passes` yields a group again if files have moved into it during the surveys.
@@ -319,6 +329,8 @@ async fn assess_with<'a>(
 
         // The moments of a past version, which apply to the next `Held` fact.
         let mut past = None;
+        // A file's policy comes just before its pieces.
+        let mut synced_file = None;
         let see = |fact| match fact {
             ScanFact::Past { since, until } => {
                 past = Some(since..until);
@@ -335,6 +347,9 @@ async fn assess_with<'a>(
                 if may_have_it { slices.add(&slice) } else { Ok(()) }
             }
             ScanFact::Held { ino, blob, places } => {
+                if synced_file == Some(ino) && past.is_none() && places.stored.iter().copied().any(is_concerned) {
+                    synced_blobs.insert(blob.clone());
+                }
                 let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
                 let reliance = Reliance {
                     blob,
@@ -356,6 +371,12 @@ async fn assess_with<'a>(
             }
             ScanFact::Policy { ino, regions } if departs => {
                 policies.extend(regions.contains(&region.number).then_some(ino));
+                if synced_policies
+                    .iter()
+                    .any(|policy| policy.regions.iter().all(|named| regions.contains(named)))
+                {
+                    synced_file = Some(ino);
+                }
                 Ok(())
             }
             _ => Ok(()),
@@ -455,6 +476,7 @@ async fn assess_with<'a>(
         paths: paths.into_iter().collect(),
         policies,
         blobs,
+        synced_blobs: synced_blobs.into_iter().collect(),
         past,
         problems,
         unconfirmed,

@@ -1,8 +1,8 @@
 //! Changes a region's settings, or its bucket.
 //!
-//! A change of bucket first copies the blobs that only the old one has, so that every file stays readable. It then has
-//! every group refuse further blobs in the old bucket, and copies those that came meanwhile. A scrub requests all other
-//! copies again.
+//! A change of bucket first copies the blobs that only the old one has, so that every file stays readable, and those of
+//! files under `--sync`, which must outlive a loss at every moment. It then has every group refuse further blobs in the old
+//! bucket, and copies those that came meanwhile. A scrub requests all other copies again.
 //!
 //! The settings are in the *topology*, the cluster's own list of regions and nodes. `file` is this machine's
 //! `cluster.toml`, whose keys can override them. A *scrub* compares a bucket with the metadata, and *replicators* make
@@ -213,7 +213,7 @@ pub async fn bucket(
     connect::open_bucket(&planned, planned.region(name)?).await?;
     let store = with_old_buckets(&planned, client_options, region)?;
     let mut copied = BTreeSet::new();
-    let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
+    let left = copy_needed_blobs(operator, client_options, &store, region, &mut copied).await?;
     if let Some(problem) = left.filter(|_| !new.is_forced) {
         return Err(Failure::new(
             ErrorKind::Conflict,
@@ -249,7 +249,7 @@ pub async fn bucket(
         for group in &switched.groups {
             data::fence_old_buckets(client, &switched, group).await?;
         }
-        let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
+        let left = copy_needed_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(
             &Operator {
                 cluster: &planned,
@@ -410,9 +410,9 @@ fn old_bucket_numbers() -> impl Iterator<Item = datastore::Region> {
     (0..=u16::MAX).rev().map(datastore::Region)
 }
 
-/// Copies the blobs that no other region has into the new bucket, unless they are in `copied`. If some fail, outputs
-/// their files and returns the reason.
-async fn copy_sole_blobs(
+/// Copies into the new bucket the blobs that no other region has, and those of synced files, unless they are in `copied`.
+/// If some fail, outputs their files and returns the reason.
+async fn copy_needed_blobs(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
     store: &BlobStore,
@@ -440,6 +440,9 @@ async fn copy_sole_blobs(
         operator.progress.warn(problem);
     }
 
+    risk.blobs.append(&mut risk.synced_blobs);
+    risk.blobs.sort();
+    risk.blobs.dedup();
     risk.blobs.retain(|blob| !copied.contains(&blob.id));
     let (done, failure) = rescue(store, &risk.blobs, region, operator.progress).await;
     copied.extend(done);
