@@ -112,7 +112,7 @@ pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a st
         region
             .lost
             .as_ref()
-            .is_some_and(|lost| lost.known_until_ns.contains_key(*name))
+            .is_some_and(|lost| lost.known_until_ns.contains_key(*name) && !lost.led_elsewhere.contains(*name))
     };
     let regional = cluster
         .groups

@@ -249,7 +249,9 @@ mod tests {
             ..Roster::default()
         });
         old.regions[1].lost = Some(Lost {
-            known_until_ns: [("eu".into(), 0)].into(),
+            // The group `us` has only had one of its voters there.
+            known_until_ns: [("eu".into(), 0), ("us".into(), 0)].into(),
+            led_elsewhere: ["us".into()].into(),
             ..Lost::default()
         });
 

@@ -209,6 +209,15 @@ pub async fn run<'a>(
         force::carry_out(operator, force).await?;
     }
 
+    let mut led_elsewhere = Vec::new();
+    for standing in plan.forced() {
+        if let Some((_, survivor)) = standing.outside.first()
+            && crate::roster::home_region(cluster, standing.group, survivor).is_some_and(|home| home != region.name)
+        {
+            led_elsewhere.push(&standing.group.name);
+        }
+    }
+
     // Mark the region as lost, and record where each survivor's log ends: `region return` compares the old replicas
     // with that. A repeated failover keeps the first record.
     let mark = |next: &mut Topology, _| {
@@ -223,6 +232,9 @@ pub async fn run<'a>(
             for force in &forces {
                 let fork = force.fork();
                 let group = &force.group.name;
+                if !lost.known_until_ns.contains_key(group) && led_elsewhere.contains(&group) {
+                    lost.led_elsewhere.insert(group.clone());
+                }
                 lost.known_until_ns.entry(group.clone()).or_insert(fork.time_ns);
                 lost.known_logs.entry(group.clone()).or_insert(fork.log);
             }

@@ -122,6 +122,9 @@ pub struct Lost {
     /// The number of the region that gets the lost region's copies until it returns.
     #[serde(default)]
     pub substitute: Option<u16>,
+    /// The forced groups that had a voter in the region, but were led from another. The return does not move those.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub led_elsewhere: BTreeSet<String>,
 }
 
 /// How far a replica's log went.
