@@ -126,8 +126,8 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     // The error of a failed send. The scan's callback cannot return that type, so it is kept here.
     let mut over = None;
     let mut see = |seen: ScanFact| {
-        // The previous release cannot read this fact, and is served until the upgrade is finished.
-        if matches!(seen, ScanFact::Topology(_)) && header.level < PLANNER_LEVEL {
+        // The previous release cannot read these facts, and is served until the upgrade is finished.
+        if matches!(seen, ScanFact::Topology(_) | ScanFact::Synced(_)) && header.level < PLANNER_LEVEL {
             return Ok(());
         }
         batch.add(&seen, facts);

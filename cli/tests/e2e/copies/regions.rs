@@ -162,7 +162,18 @@ fn new_bucket_has_the_synced_files_when_the_command_ends() {
     cluster.sync_all();
     let (_, blob) = super::write_blob(&cluster, "us/orders/file");
 
+    // This one keeps its `sync`, which no intent has any more in the end.
+    fs::create_dir(cluster.path("us", "us/drafts")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/drafts", "--regions", "eu", "--sync", "1"]);
+    cluster.sync_all();
+    let (_, moved_blob) = super::write_blob(&cluster, "us/drafts/file");
+    fs::rename(cluster.path("us", "us/drafts/file"), cluster.path("us", "us/moved")).unwrap();
+    cluster.globalfs_ok(&["sync", cluster.path("us", "").to_str().unwrap()]);
+    cluster.globalfs_ok(&["data", "set", "/us/drafts", "--none"]);
+
     let new_bucket = bucket(&cluster, "new");
     cluster.globalfs_ok(&["region", "set", "eu", "--bucket", new_bucket.to_str().unwrap()]);
-    assert!(super::blobs_in(&new_bucket).contains(&blob), "no replicator runs");
+    let copied = super::blobs_in(&new_bucket);
+    assert!(copied.contains(&blob), "no replicator runs");
+    assert!(copied.contains(&moved_blob));
 }

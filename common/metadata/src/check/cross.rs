@@ -179,6 +179,7 @@ impl<H: SpillStore> CrossCheck<H> {
             | ScanFact::Changed(_)
             | ScanFact::Piece { .. }
             | ScanFact::Topology(_)
+            | ScanFact::Synced(_)
             | ScanFact::Policy { .. } => Ok(()),
             ScanFact::Inode {
                 ino,

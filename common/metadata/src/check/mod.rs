@@ -185,6 +185,8 @@ pub enum ScanFact {
     Unadopted(BlobId),
     /// From a survey of changes in `global`: the cluster's topology.
     Topology(Topology),
+    /// From a survey: the policy that was last reported has `sync`.
+    Synced(InodeId),
 }
 
 /// Scans one group's rows and passes each fact to `see`.

@@ -27,7 +27,7 @@ pub struct Survey {
     /// [`ScanFact::Name`] for every name.
     pub names: bool,
     /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for
-    /// every policy.
+    /// every policy, with [`ScanFact::Synced`] if it has `sync`.
     pub blobs: bool,
     /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces. Also
     /// [`ScanFact::Topology`], if the group has that.
@@ -77,10 +77,11 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
             && attr.xattrs > 0
             && let Some(policy) = store.get(&keys::xattr(attr.ino, POLICY_XATTR))?
         {
-            see(ScanFact::Policy {
-                ino: attr.ino,
-                regions: InodePolicy::decode(&policy)?.regions,
-            })?;
+            let InodePolicy { regions, sync, .. } = InodePolicy::decode(&policy)?;
+            see(ScanFact::Policy { ino: attr.ino, regions })?;
+            if sync > 0 {
+                see(ScanFact::Synced(attr.ino))?;
+            }
         }
         let has_pieces = attr.kind == FileKind::File && extents > 0;
         if has_pieces && (asked.blobs || is_changed) {

@@ -301,13 +301,6 @@ async fn assess_with<'a>(
     let mut blobs = Blobs::new();
     let mut slices = Unrecorded::default();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
-    // A survey does not say which files have `sync`. Such a file names at least the regions of an intent with it.
-    let mut synced_policies = Vec::new();
-    if departs {
-        let registry = operator.client.registry().await.map_err(connect::client_failure)?;
-        let policies = registry.intents().map(|intent| &intent.policy);
-        synced_policies.extend(policies.filter(|policy| policy.sync > 0).cloned());
-    }
     let mut synced_blobs = BTreeSet::new();
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
@@ -371,12 +364,10 @@ async fn assess_with<'a>(
             }
             ScanFact::Policy { ino, regions } if departs => {
                 policies.extend(regions.contains(&region.number).then_some(ino));
-                if synced_policies
-                    .iter()
-                    .any(|policy| policy.regions.iter().all(|named| regions.contains(named)))
-                {
-                    synced_file = Some(ino);
-                }
+                Ok(())
+            }
+            ScanFact::Synced(ino) if departs => {
+                synced_file = Some(ino);
                 Ok(())
             }
             _ => Ok(()),
