@@ -17,6 +17,7 @@ use metadata::wire::copies::InodePolicy;
 use metadata::wire::moves::MOVED_NAMES_MAX;
 use metadata::wire::registry::{Intent, IntentState};
 use metadata::wire::types::{InodeId, NodeRef};
+use multicast::DESTINATIONS_MAX;
 use parking_lot::Mutex;
 
 use super::TreeChange;
@@ -75,6 +76,13 @@ impl WeakenedLinks {
         let mut wanted = files.values().map(|file| &file.wanted);
         wanted.any(|wanted| !wanted.covers(policy) || (wanted.skips_volume && policy.skips_volume))
     }
+}
+
+/// Whether one update can check all these names of a file.
+fn fits_one_update(file: NodeRef, names: &[(NodeRef, Bytes)]) -> bool {
+    let mut groups = BTreeSet::from([file.home]);
+    groups.extend(names.iter().map(|(directory, _)| directory.home));
+    (1..=MOVED_NAMES_MAX).contains(&names.len()) && groups.len() <= DESTINATIONS_MAX
 }
 
 impl TreeChange<'_> {
@@ -188,8 +196,7 @@ impl TreeChange<'_> {
 
             self.note_dropped(&present, &policy);
             let is_leaving_volume = policy.skips_volume && !present.skips_volume;
-            let has_names = (1..=MOVED_NAMES_MAX).contains(&names.len());
-            if is_leaving_volume && has_names && writes.skip_volume(node, &names, &policy).await? {
+            if is_leaving_volume && fits_one_update(node, &names) && writes.skip_volume(node, &names, &policy).await? {
                 return Ok(());
             }
             // With a name elsewhere, the file goes on following the volume's policy.
