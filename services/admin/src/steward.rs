@@ -9,8 +9,8 @@
 //!   a change) or *settles* it (makes it follow the intent, and records the result).
 //!
 //! The steward starts no round while a *command* is running: an operator's run of `globalfs`, such as `place set`, that
-//! is recorded in the registry. It weakens a policy only by passing on a failover's suspension of a region, so a
-//! deposed or outdated steward does little harm.
+//! is recorded in the registry. It weakens a policy only by passing on a failover's suspension of a region, and by
+//! completing `--only` below a top that has it. So a deposed or outdated steward does little harm.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

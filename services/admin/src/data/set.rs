@@ -285,9 +285,14 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         kept_by_volume.clear();
     }
 
-    // After an interruption, `doctor` reads from this record whether data still lack copies that were asked for.
+    // After an interruption, `doctor` reads from this record whether data still lack copies that were asked for. A tree's
+    // own intent says that better, because the nodes apply it. But the volume has none, and nested intents are rewritten
+    // only as the walk reaches them.
     let command = unfinished(client, progress, plan, &attr).await;
-    command.record.borrow_mut().is_protecting = !change.targets().is_empty() || (old.skips_volume && !new.skips_volume);
+    let is_told_by_intent = !is_volume && tree.nested().await.is_ok_and(|nested| nested.is_empty());
+    let adds_untold_copies = !change.targets().is_empty() && !is_told_by_intent;
+    let rejoins_volume = old.skips_volume && !new.skips_volume;
+    command.record.borrow_mut().is_protecting = adds_untold_copies || rejoins_volume;
 
     // The nodes only add to policies. If that is all that the command does, they can finish it without a repetition.
     let only_adds = !is_volume

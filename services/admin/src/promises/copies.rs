@@ -21,7 +21,7 @@ use health::promises::{Assessment, Verdict, probe_buckets};
 use health::status;
 use metadata::wire::copies::{Places, Queue};
 use metadata::wire::registry::Intent;
-use metadata::wire::types::InodeId;
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::safeguard::Safeguard;
 use tokio::time::{Instant, sleep};
 
@@ -34,18 +34,13 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 /// A file of up to this size has so few pieces that one update sets its policy and requests all its copies.
 const ONE_STEP_BYTES: u64 = 64 << 10;
 
-/// Returns, for each blob of a file, the regions in which it is stored or requested.
-async fn places_of(client: &Client, file: &Attr) -> fs_client::Result<Vec<Option<Places>>> {
-    let blobs = Vec::from_iter(
-        client
-            .fs()
-            .reads()
-            .blobs_of(file.node())
-            .await?
-            .iter()
-            .map(|blob| blob.id),
-    );
-    client.places(file.home, &blobs).await
+/// Returns, for each blob of a file that its group still refers to, the regions in which it is stored or requested.
+async fn places_of(client: &Client, file: &Attr) -> fs_client::Result<Vec<(BlobId, Places)>> {
+    let blobs = client.fs().reads().blobs_of(file.node()).await?;
+    let ids = Vec::from_iter(blobs.iter().map(|blob| blob.id));
+    let places = client.places(file.home, &ids).await?;
+    let pairs = ids.into_iter().zip(places);
+    Ok(pairs.filter_map(|(id, places)| Some((id, places?))).collect())
 }
 
 /// Whether a region of the policy neither has some blob of the file nor is due to get a copy of it.
@@ -59,7 +54,27 @@ pub(super) async fn lacks_requests(client: &Client, attr: &Attr, policy: &InodeP
             .iter()
             .all(|region| places.wanted().any(|wanted| wanted == *region))
     };
-    Ok(!places_of(client, attr).await?.iter().flatten().all(is_requested))
+    let blobs = places_of(client, attr).await?;
+    Ok(!blobs.iter().all(|(_, places)| is_requested(places)))
+}
+
+/// Whether a file has left the volume's regions out, but some blob of it is still meant for a region that is neither its
+/// origin nor in the file's policy. The file and its blobs change in separate updates, which an interruption can part.
+pub(super) async fn has_surplus_requests(
+    client: &Client,
+    attr: &Attr,
+    policy: &InodePolicy,
+) -> fs_client::Result<bool> {
+    if attr.kind != FileKind::File || !policy.skips_volume {
+        return Ok(false);
+    }
+    for (blob, places) in places_of(client, attr).await? {
+        let mut regions = places.wanted();
+        if regions.any(|region| region != blob.origin && !policy.regions.contains(&region)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether a blob is in as many buckets as a writer under this policy would have waited for.
@@ -99,11 +114,7 @@ impl Enforcer<'_> {
 
             loop {
                 let places = places_of(client, &*client.fs().attrs().attr(node).await?).await?;
-                if places
-                    .iter()
-                    .flatten()
-                    .all(|places| is_synced(cluster, places, &policy))
-                {
+                if places.iter().all(|(_, places)| is_synced(cluster, places, &policy)) {
                     break;
                 }
                 sleep(POLL_INTERVAL).await;

@@ -179,13 +179,14 @@ impl Enforcer<'_> {
                 return Ok(None);
             }
 
-            // A large file's copies are requested in several updates, so after an interruption the file may have the
-            // policy but lack some requests.
+            // A file's blobs may get its policy in further updates, so after an interruption the file may have the policy
+            // while they do not.
             let lacks_volume = policy.skips_volume && !wanted.skips_volume;
             if mends
                 && (lacks_volume
                     || !policy.covers(wanted)
-                    || copies::lacks_requests(self.client, &attr, wanted).await?)
+                    || copies::lacks_requests(self.client, &attr, wanted).await?
+                    || copies::has_surplus_requests(self.client, &attr, &policy).await?)
             {
                 policy = policy.union(wanted);
                 policy.skips_volume &= wanted.skips_volume;

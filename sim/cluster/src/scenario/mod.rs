@@ -95,6 +95,8 @@ pub enum Scenario {
     TwoAdditionsAtOnce,
     /// A mount dies while its last files are only in the log
     LoggedFilesOfDeadMount,
+    /// `data set --only` is killed at each of its steps
+    KilledOnly,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -132,6 +134,7 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::DeletionBesideOldReplica => returns::deletion_beside_old_replica(),
         Scenario::TwoAdditionsAtOnce => policies::two_additions_at_once(),
         Scenario::LoggedFilesOfDeadMount => policies::logged_files_of_dead_mount(),
+        Scenario::KilledOnly => policies::killed_only(),
     }
 }
 

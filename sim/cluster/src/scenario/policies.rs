@@ -15,6 +15,8 @@ use crate::report::{Checked, note, require};
 const SERIES_FILES: usize = 24;
 /// Too large for the metadata, and small enough for the log.
 const FILE_BYTES: usize = 6000;
+/// How many more turns each command gets than the one before, until it is killed.
+const KILL_STEP: usize = 3;
 
 /// Both commands read the volume's policy before either has changed it.
 pub fn two_additions_at_once() -> Checked {
@@ -73,4 +75,60 @@ pub fn logged_files_of_dead_mount() -> Checked {
         "a file is not stored in its writer's region",
         &uploaded,
     )
+}
+
+/// Kills `data set --only` at one point after the other, each time in a tree of its own. Wherever it has changed the
+/// tree's top, the nodes must finish it, also for the blobs that the files already have.
+pub fn killed_only() -> Checked {
+    let mut fleet = Fleet::set_up(&[1, 1], "", true)?;
+    let client = fleet.add_client(0)?;
+    let operator = fleet.operator();
+    let mount = Mount::start(&client, Durability::Call)?;
+
+    for turns in (0..).step_by(KILL_STEP) {
+        let tree = format!("/us/{turns}");
+        let file = format!("{tree}/file");
+        mount.make_directories(&tree)?;
+        mount.create(&file, mount::content(&file, FILE_BYTES))?;
+
+        let command = operator.start(&format!("data set {tree} --only us"), "");
+        command.process.kill_after_turns(turns);
+        if !command.finish()?.is_killed {
+            break;
+        }
+    }
+
+    sleep(Duration::from_mins(2));
+    let report = operator.run("doctor --json")?.json();
+    let mut trees = Vec::new();
+    for promise in items(&report["promises"]).filter(|promise| promise["promise"] == "has copies in us only") {
+        let tree = promise["subject"].as_str().unwrap_or_default();
+        // Only a command takes the volume's regions from a top, so `doctor` asks to repeat it there.
+        let has_begun = mount
+            .at(tree, async |client, path| client.policy(&path).await)?
+            .skips_volume;
+        require(
+            (promise["verdict"] == "kept") == has_begun,
+            "the nodes do not finish an interrupted --only",
+            promise,
+        )?;
+        if has_begun {
+            trees.push(tree);
+        }
+    }
+
+    require(trees.len() > 2, "the scenario has missed the walk", &report)?;
+    for tree in trees {
+        let is_blamed = items(&report["points"])
+            .any(|point| point["severity"] == "problem" && point["what"].to_string().contains(&format!("{tree} ")));
+        require(!is_blamed, "a kept promise counts as a problem", tree)?;
+
+        let file = operator.must(&format!("info {tree}/file --json"))?.json();
+        require(
+            file["pieces"][0]["stored_in"] == Value::from(vec!["us"]),
+            "a file of --only keeps the volume's regions",
+            &file,
+        )?;
+    }
+    Ok(())
 }

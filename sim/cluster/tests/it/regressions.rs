@@ -75,6 +75,11 @@ fn two_additions_to_a_policy_both_hold() {
 }
 
 #[test]
+fn nodes_finish_an_interrupted_only() {
+    expect_pass("--scenario killed-only");
+}
+
+#[test]
 fn new_promise_is_not_kept_while_learners_trail() {
     expect_safeguard(
         "--scenario promise-beside-trailing-learner",
