@@ -117,3 +117,36 @@ fn follow_appends(overwrites: bool) {
         }
     });
 }
+
+/// The mount gives the kernel a size by storing the last byte. If that byte begins a page, the kernel pads the page, and
+/// the next append must not turn the padding into content.
+#[test]
+fn followers_get_only_what_was_written_if_the_last_byte_often_begins_a_page() {
+    let cluster = Cluster::up(Options::wan("geo3-fast").regions(&["us", "eu"]));
+    let path = cluster.path("eu", "eu/log");
+    let until = Instant::now() + Duration::from_secs(pick(3, 40));
+    create(&path, &[BYTE]).unwrap();
+
+    let is_over = AtomicBool::new(false);
+    scope(|threads| {
+        for sends in [false, true, true] {
+            let file = File::open(&path).unwrap();
+            let is_over = &is_over;
+            threads.spawn(move || {
+                let mut offset = 0;
+                while !is_over.load(Ordering::Relaxed) {
+                    offset += read_checked(&file, offset, sends);
+                    sleep(Duration::from_micros(50));
+                }
+            });
+        }
+
+        let _stop = StopAtEnd(&is_over);
+        let mut file = open_append(&path).unwrap();
+        let rest_of_page = vec![BYTE; rustix::param::page_size() - 7];
+        while Instant::now() < until {
+            file.write_all(&[BYTE; 7]).unwrap();
+            file.write_all(&rest_of_page).unwrap();
+        }
+    });
+}

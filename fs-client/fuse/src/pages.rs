@@ -23,6 +23,8 @@
 //! * A reply that changes the size makes the kernel pad the page again, at a time that the mount cannot know. So the size
 //!   of a file that is being read is *raised* by a store, which also makes the kernel ignore the reply. Nobody learns the
 //!   size before that: a program with a mapping could otherwise write the byte first.
+//! * A stored byte that begins a page is padded too. So it is not stored once the kernel may get a greater size, and a
+//!   write that extends the file waits until that page is dropped.
 //! * Lookups and listings do not wait. They make the kernel ignore their attributes.
 
 use std::collections::BTreeMap;
@@ -281,7 +283,7 @@ impl Pages {
             file,
             size,
         };
-        self.remove_padding(file, || file.kernel_view.padding_below(size)).await;
+        self.remove_padding_below(file, size).await;
         tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true))
             .await
             .is_ok()
@@ -298,6 +300,11 @@ impl Pages {
             }
             has_waited = true;
         }
+    }
+
+    /// Returns when the kernel has no padding below a size that was announced, and no store can still leave any.
+    pub async fn remove_padding_below(self: &Arc<Self>, file: &Arc<OpenFile>, size: u64) {
+        self.remove_padding(file, || file.kernel_view.padding_below(size)).await;
     }
 
     /// Invalidates pages, or waits for their invalidation, until `padding` reports none. True if there was any padding.
@@ -327,8 +334,15 @@ impl Pages {
             let Some(notifier) = pages.notifier.get() else { return };
             let write = || {
                 // The rest of that byte's page is not valid.
-                file.kernel_view.note_padding(size);
-                let outdated = pages.outdated(&file, last);
+                let Some(padded) = file.kernel_view.begin_store(size) else {
+                    return;
+                };
+                let outdated = Outdated {
+                    pages: pages.clone(),
+                    file: file.clone(),
+                    from: last,
+                    padded: Some(padded),
+                };
                 if let Err(error) = notifier.store(INodeNo(file.ino.0), last, &byte) {
                     tracing::debug!(ino = %file.ino, %error, "sending a file's new size to the kernel failed");
                 }

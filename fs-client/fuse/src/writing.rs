@@ -175,6 +175,9 @@ impl FuseFilesystem {
             let written = writing.finish(written, data).await;
             if let Some(outdated) = outdated.or_else(|| writing.outdated_pages(&pages, count)) {
                 outdated.invalidate().await;
+                // A store of the file's previous size may still be under way, and pad a page after that invalidation.
+                let end = writing.offset.saturating_add(count.into());
+                pages.remove_padding_below(&writing.file, end).await;
             }
             written
         };

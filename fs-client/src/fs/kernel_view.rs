@@ -9,6 +9,8 @@
 //! - A reply that changes the size makes the kernel pad the page again. So the size of a file that has been read is
 //!   *raised* instead: the mount *stores* the file's last byte into the page cache, which only sets the size. No reply
 //!   may have that size before the raise ends, or a program could write the byte through a mapping first.
+//! - A stored byte that begins a page makes the kernel pad that page. So no such store follows a greater size, and a
+//!   write waits until the page is dropped.
 //!
 //! This file only keeps the state and decides. The mount talks to the kernel, in `fuse/src/pages.rs`.
 
@@ -20,6 +22,8 @@ use tokio::sync::Notify;
 
 /// A file counts as being read for this long after a read.
 const LATELY: Duration = Duration::from_secs(1);
+/// The size of the kernel's pages is a multiple of this.
+const PAGE_BYTES_MIN: u64 = 4096;
 
 /// A conservative picture of the kernel's cache of one open file.
 #[derive(Debug)]
@@ -124,6 +128,12 @@ impl Ends {
         }
     }
 
+    fn begin_drop(&mut self) -> Option<u64> {
+        let end = self.padded.take()?;
+        self.dropping.push(end);
+        Some(end)
+    }
+
     /// Records that the kernel or a program may know this size.
     fn reach(&mut self, size: u64) {
         if size > self.known {
@@ -193,8 +203,8 @@ impl KernelView {
         padding
     }
 
-    /// As [`KernelView::announce`], for the caller of [`KernelView::begin_raise`]: records nothing, and ignores that
-    /// caller's own raise.
+    /// As [`KernelView::announce`], for a caller that has announced the size: records nothing, and ignores a raise,
+    /// which may be that caller's own.
     pub fn padding_below(&self, size: u64) -> Padding {
         self.ends.lock().padding_below(size)
     }
@@ -280,8 +290,20 @@ impl KernelView {
     /// Begins to remove the padding, if there is any. The caller must invalidate the pages from the returned offset on,
     /// and then call [`KernelView::end_drop`].
     pub fn begin_drop(&self) -> Option<u64> {
+        self.ends.lock().begin_drop()
+    }
+
+    /// Records the padding that the store of a file's last byte may leave, and begins to remove it as
+    /// [`KernelView::begin_drop`] does. `None` if the byte must not be stored: it begins a page, and the kernel may get
+    /// a greater size at any moment.
+    pub fn begin_store(&self, size: u64) -> Option<u64> {
         let mut ends = self.ends.lock();
-        ends.padded.take().inspect(|end| ends.dropping.push(*end))
+        let begins_page = size % PAGE_BYTES_MIN == 1;
+        if begins_page && ends.known > size {
+            return None;
+        }
+        ends.pad(size);
+        ends.begin_drop()
     }
 
     /// See [`KernelView::begin_drop`].
@@ -395,6 +417,21 @@ mod tests {
         );
         assert!(view.admit_short_read(5, view.announcements()), "the file was truncated");
         assert_eq!(view.begin_drop(), Some(5));
+    }
+
+    #[test]
+    fn byte_that_begins_a_page_is_not_stored_beside_a_greater_size() {
+        let view = KernelView::default();
+        view.note_reach(4097);
+        assert_eq!(view.begin_store(4097), Some(4097));
+        assert_eq!(view.begin_drop(), None, "another invalidation cannot end it early");
+
+        view.note_reach(4104);
+        assert_eq!(view.padding_below(4104), Padding::Dropping);
+        view.end_drop(4097);
+        assert_eq!(view.begin_store(4097), None);
+        assert_eq!(view.padding_below(4104), Padding::Absent);
+        assert_eq!(view.begin_store(4098), Some(4098));
     }
 
     #[test]
