@@ -21,6 +21,7 @@ use crate::convert::{file_attr, nothing};
 use crate::directory_aliases::DirectoryAliases;
 use crate::interrupts::wait_for_interrupt;
 use crate::kernel_cache::{InKernel, KernelCaches};
+use crate::link_counts::LinkCounts;
 use crate::name_leases::{DirectoryRequest, Place};
 use crate::pages::Pages;
 use crate::{FuseFilesystem, errno, timing};
@@ -131,6 +132,7 @@ impl FuseFilesystem {
             aliases,
             caches,
             pages: self.pages.clone(),
+            link_counts: self.link_counts.clone(),
             asker: asker.pid(),
             parent,
             name: name.clone(),
@@ -145,6 +147,7 @@ pub(super) struct EntryReplier {
     pub(super) aliases: Arc<DirectoryAliases>,
     pub(super) caches: Arc<KernelCaches>,
     pages: Arc<Pages>,
+    link_counts: Arc<LinkCounts>,
     pub(super) asker: Thread,
     /// The directory, by the kernel's number.
     pub(super) parent: INodeNo,
@@ -177,7 +180,8 @@ impl EntryReplier {
                 if !matches!(&self.name[..], b"." | b"..") {
                     self.fs.table().note_name(attr.ino, dir, &self.name);
                 }
-                let shown = self.attr(&attr);
+                let mut shown = self.attr(&attr);
+                self.link_counts.allow_for_removal(&mut shown);
                 let found = FoundEntry {
                     place: self.place(),
                     attr: &attr,
@@ -200,7 +204,10 @@ impl EntryReplier {
             // If the group is unreachable, repeat the entry that the kernel has: an error would make it detach whatever
             // is mounted on the name.
             Err(error) => match self.unanswered(error) {
-                Some(known) => reply.entry(&NO_TTL, &known, GENERATION),
+                Some(mut known) => {
+                    self.link_counts.allow_for_removal(&mut known);
+                    reply.entry(&NO_TTL, &known, GENERATION);
+                }
                 None => reply.error(errno(error)),
             },
         }
@@ -277,7 +284,8 @@ pub(super) fn forget(fs: &Fs, aliases: &DirectoryAliases, caches: &KernelCaches,
     }
 }
 
-/// The TTL for committed attributes: zero if uncommitted writes make `shown` differ from them, or soon will.
+/// The TTL for committed attributes: zero if uncommitted writes or the removal of a name make `shown` differ from them,
+/// or soon will.
 pub(super) fn attr_ttl(
     fs: &Arc<Fs>,
     caches: &KernelCaches,
@@ -288,7 +296,7 @@ pub(super) fn attr_ttl(
 ) -> Duration {
     let is_file = attr.kind == FileKind::File;
     let is_changing = || fs.table().file(attr.ino).is_some_and(|file| file.is_about_to_change());
-    if is_file && (shown.size != attr.size || is_changing()) {
+    if shown.nlink != attr.nlink || (is_file && (shown.size != attr.size || is_changing())) {
         NO_TTL
     } else {
         caches.attr_ttl(number.0, attr, in_kernel)

@@ -10,18 +10,19 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use fs_client::fencing::{Fence, fenced};
-use fs_client::fs::FsResult;
-use fs_client::fs::Usage;
+use fs_client::fs::file::OpenFile;
+use fs_client::fs::{Fs, FsResult, Thread, Usage};
 use fs_client::{Errno, Warmed};
 use fuser::{
     FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
 };
 use metadata::wire::op::{SetAttr, XattrCondition};
-use metadata::wire::types::{FileKind, NAME_BYTES_MAX};
+use metadata::wire::types::{FileKind, InodeId, NAME_BYTES_MAX};
 
 use crate::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
 use crate::control::Control;
@@ -31,6 +32,7 @@ use crate::kernel_cache::InKernel;
 use crate::name_leases::DirectoryRequest;
 use crate::opening::Caller;
 use crate::pages::extending;
+use crate::signals::are_different_programs;
 use crate::{CLOCK_ATTRIBUTE, FuseFilesystem, SYNC_ATTRIBUTE, errno};
 
 /// The volume has no capacity of its own, but programs expect one: 1 PiB, 2^32 inodes. Each figure must fit into
@@ -53,12 +55,14 @@ impl FuseFilesystem {
         self.fs.writes().note_look(ino, req.pid());
         // With a handle the kernel only revalidates its pages. Without one this is stat(2), which must be exact.
         let exact = fh.is_none() && self.fs.table().file(ino).is_some_and(|file| file.is_dirty());
-        // Answer at once only if the kernel has no stale leases, no stale names in this directory, and no zero padding
-        // that this size would turn into content. The task below waits for each of these.
+        // Answer at once only if the kernel has no stale leases, no stale names in this directory, no removal to subtract
+        // from this link count, and no zero padding that this size would turn into content. The task below waits for
+        // each of these.
         if !exact
             && let Some((attr, shown)) = self.fs.attrs().seen_attr_cached(ino)
             && self.is_settled()
             && !self.caches.is_closed(number.0)
+            && self.link_counts.may_tell(ino)
             && self.pages.may_tell_size(&self.fs, ino, &shown)
         {
             let shown = file_attr(&self.fs, &shown);
@@ -70,8 +74,15 @@ impl FuseFilesystem {
 
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
         let (asker, leases, pages) = (fs.clone(), caches.clone(), self.pages.clone());
+        let link_counts = self.link_counts.clone();
+        let thread = req.pid();
         let work = async move {
-            if exact {
+            let uploading = if exact {
+                upload_of_another(&asker, ino, thread)
+            } else {
+                None
+            };
+            if exact && uploading.is_none() {
                 // Flushes the buffered writes, so that size and times are final.
                 asker.attrs().settle_size(ino).await;
             }
@@ -89,16 +100,22 @@ impl FuseFilesystem {
                 asker.names().prepare_second_lookup(ino).await;
             }
 
-            let seen = seen?;
-            pages.prepare_size(&asker, ino, seen.1.size).await;
+            let (attr, seen) = seen?;
+            link_counts.prepare(ino).await;
+            pages.prepare_size(&asker, ino, seen.size).await;
             leases.settle_names(number.0).await;
-            Ok(seen)
+
+            let mut shown = file_attr(&asker, &seen);
+            // With its committed times, a file that is being written could pass for idle. So it gets those that a flush
+            // would give it now, unless the writer has set others.
+            if uploading.is_some_and(|file| !asker.writes().holds_attrs(&file)) {
+                shown.mtime = SystemTime::now();
+                shown.ctime = shown.ctime.max(shown.mtime);
+            }
+            Ok((attr, shown))
         };
         self.answer_to(req, work, move |seen| {
-            give(seen.map(|(attr, shown)| {
-                let shown = file_attr(&fs, &shown);
-                (attr_ttl(&fs, &caches, number, &attr, &shown, InKernel::Known), shown)
-            }));
+            give(seen.map(|(attr, shown)| (attr_ttl(&fs, &caches, number, &attr, &shown, InKernel::Known), shown)));
         });
     }
 
@@ -207,6 +224,14 @@ impl FuseFilesystem {
         let work = async move { fs.attrs().xattr(fs.node(ino), name).await };
         self.answer_to(req, work, move |value| reply_xattr(value, size, reply));
     }
+}
+
+/// The open file, if its flush would have `thread` wait for the upload of another program's data. Only the writer needs
+/// the file's final times, which it may compare with those after its close.
+fn upload_of_another(fs: &Arc<Fs>, ino: InodeId, thread: Thread) -> Option<Arc<OpenFile>> {
+    let file = fs.table().file(ino)?;
+    let is_waiting_for_another = !file.is_quick_to_flush() && are_different_programs(file.kernel_view.writer(), thread);
+    if is_waiting_for_another { Some(file) } else { None }
 }
 
 pub(super) fn reply_attr(result: FsResult<(Duration, FileAttr)>, reply: ReplyAttr) {

@@ -77,6 +77,7 @@ impl FuseFilesystem {
         };
         let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
+        let link_counts = self.link_counts.clone();
         let request = caches.begin_request(ino.0, Some(thread));
         self.answer_to(
             req,
@@ -100,10 +101,11 @@ impl FuseFilesystem {
                     } else {
                         entry.ino.0
                     };
-                    let shown = FileAttr {
+                    let mut shown = FileAttr {
                         ino: INodeNo(number),
                         ..file_attr(&fs, &attr)
                     };
+                    link_counts.allow_for_removal(&mut shown);
                     let (attr_ttl, name_ttl) = if dot {
                         (NO_TTL, NO_TTL)
                     } else {

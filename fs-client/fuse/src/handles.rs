@@ -44,6 +44,7 @@ impl FuseFilesystem {
             }
         };
         let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
+        let link_counts = self.link_counts.clone();
         self.answer_to(req, work, move |found| match found {
             Ok(attr) => {
                 // The reply gives the kernel a reference to the inode, which the mount must count.
@@ -54,6 +55,7 @@ impl FuseFilesystem {
                 // until they are gone, so in that case the kernel is made to ignore the attributes.
                 pages.withhold_size(&fs, &shown);
                 let mut shown = file_attr(&fs, &shown);
+                link_counts.allow_for_removal(&mut shown);
                 if attr.ino == fs.table().top() {
                     shown.ino = INodeNo::ROOT;
                 } else if attr.kind == FileKind::Directory {

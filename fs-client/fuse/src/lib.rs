@@ -23,6 +23,7 @@ mod gate;
 mod handles;
 mod interrupts;
 mod kernel_cache;
+mod link_counts;
 mod linux;
 mod locks;
 mod mount;
@@ -65,6 +66,7 @@ use directory_aliases::DirectoryAliases;
 use gate::{Gate, Passage};
 use interrupts::Interrupts;
 use kernel_cache::KernelCaches;
+use link_counts::LinkCounts;
 use open_handles::OpenHandles;
 use opening::OpenHandle;
 use pages::Pages;
@@ -93,6 +95,7 @@ struct FuseFilesystem {
     caches: Arc<KernelCaches>,
     /// The invalidations of the kernel's page cache.
     pages: Arc<Pages>,
+    link_counts: Arc<LinkCounts>,
     counts: Arc<Counts>,
     requests: Arc<Requests>,
     interrupts: Arc<Interrupts>,
@@ -127,6 +130,7 @@ impl FuseFilesystem {
             pages: Pages::new(runtime.clone()),
             runtime,
             aliases: Arc::new(DirectoryAliases::restore(handover)),
+            link_counts: Arc::default(),
             counts: Arc::new(counts::counts()),
             requests: Arc::default(),
             interrupts: Arc::default(),
@@ -161,6 +165,7 @@ impl FuseFilesystem {
         // A thread that waits for this request has applied all earlier replies, which invalidations may be waiting for.
         if kind.is_awaited() {
             self.caches.heard_from(request.pid());
+            self.link_counts.heard_from(request.pid());
         }
         let span = tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0);
         (

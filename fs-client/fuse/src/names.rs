@@ -93,12 +93,14 @@ impl FuseFilesystem {
 
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = self.entry_replier(req, parent, &name);
+        let removing = self.link_counts.begin_removal(&fs, dir, &name, req.pid());
         let work = async move { fs.names().remove(fs.table().directory(dir), &name, directory).await };
         self.answer_to(req, work, move |removed| {
             if removed.is_ok() {
                 entry.caches.name_removed(entry.place(), entry.asker);
             }
             reply_empty(removed, reply);
+            drop(removing);
         });
     }
 
@@ -121,6 +123,10 @@ impl FuseFilesystem {
             self.entry_replier(req, parent, &name),
             self.entry_replier(req, newparent, &newname),
         );
+        // A rename removes the name of a file that it replaces.
+        let removing = self
+            .link_counts
+            .begin_removal(&fs, self.ino(newparent), &newname, req.pid());
         let work = async move {
             let from = (fs.table().directory(aliases.inode(parent.0)), &name);
             let to = (fs.table().directory(aliases.inode(newparent.0)), &newname);
@@ -135,6 +141,7 @@ impl FuseFilesystem {
                     .name_renamed(old.place(), new.place(), mode == RenameMode::Exchange, old.asker);
             }
             reply_empty(renamed, reply);
+            drop(removing);
         });
     }
 

@@ -141,6 +141,7 @@ impl FuseFilesystem {
         // The kernel holds the directory's lock until the reply, so the guard `request` delays the expiry of names
         // there. It needs no thread (`None`), because this reply leases no name.
         let (request, pages) = (self.caches.begin_request(parent.0, None), self.pages.clone());
+        let link_counts = self.link_counts.clone();
         let work = async move {
             let _request = request;
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
@@ -169,7 +170,9 @@ impl FuseFilesystem {
             opening.end();
             fs.table().remember(&attr);
             fs.table().note_name(attr.ino, dir, &name);
-            Ok::<_, Errno>(file_attr(&fs, &fs.attrs().show(&attr)))
+            let mut shown = file_attr(&fs, &fs.attrs().show(&attr));
+            link_counts.allow_for_removal(&mut shown);
+            Ok::<_, Errno>(shown)
         };
         let handles = self.handles.clone();
         self.answer_to(req, work, move |shown| match shown {

@@ -133,6 +133,20 @@ pub fn user_of(thread: u32) -> Option<u32> {
     line.split_whitespace().nth(3)?.parse().ok()
 }
 
+/// True if two threads are known to belong to different processes.
+pub fn are_different_programs(one: u32, other: u32) -> bool {
+    one != other
+        && process_of(one)
+            .zip(process_of(other))
+            .is_some_and(|(one, other)| one != other)
+}
+
+fn process_of(thread: u32) -> Option<u32> {
+    let status = status_of(thread)?;
+    let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
+    line.trim().parse().ok()
+}
+
 /// True if the thread is visible, and belongs to root or to the user who runs the mount.
 pub fn is_owner_or_root(thread: u32) -> bool {
     user_of(thread).is_some_and(|user| user == 0 || user == rustix::process::getuid().as_raw())

@@ -94,7 +94,7 @@ impl FuseFilesystem {
         let fence = self.fence(ino, fh)?;
         let file = self.file(ino)?;
         self.fs.writes().note_write(file.ino, req.pid());
-        file.kernel_view.note_write();
+        file.kernel_view.note_write(req.pid());
         // Data from a memory mapping go to their offset, whatever the handle's flags are.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         if mapped {

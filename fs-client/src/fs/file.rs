@@ -22,6 +22,9 @@ use super::writes::tails::Tails;
 use crate::errno::Errno;
 use crate::handover::{Handover, KeptWrites, Record, RecordList};
 
+/// A flush of up to this many bytes takes about as long as one of a single byte.
+const QUICK_FLUSH_BYTES_MAX: usize = 256 << 10;
+
 /// The write state of an [`OpenFile`].
 pub type FileState = WriteState<Arc<Draft>>;
 
@@ -162,6 +165,12 @@ impl OpenFile {
     /// True if there are uncommitted data, or an update is in doubt.
     pub fn is_dirty(&self) -> bool {
         self.state.lock().is_dirty()
+    }
+
+    /// True if a flush would upload little, and wait for no upload that is under way.
+    pub fn is_quick_to_flush(&self) -> bool {
+        let state = self.state.lock();
+        state.is_only_in_memory() && state.memory_bytes() <= QUICK_FLUSH_BYTES_MAX
     }
 
     /// The draft, if the file is not in the metadata yet.

@@ -38,6 +38,8 @@ pub struct KernelView {
     is_behind: AtomicBool,
     /// The file was written since it was last opened.
     is_written: AtomicBool,
+    /// The thread that wrote last; zero if there is none, or it is invisible.
+    writer: AtomicU32,
     /// Number of handles that allow writable mappings. While there are any, the kernel's pages may be newer than the
     /// mount's data, and the mount must not store into them.
     mappers: AtomicU32,
@@ -98,6 +100,7 @@ impl Default for KernelView {
             size: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
             is_written: AtomicBool::new(false),
+            writer: AtomicU32::new(0),
             mappers: AtomicU32::new(0),
             storing: AtomicU32::new(0),
             stored: Notify::new(),
@@ -167,8 +170,14 @@ impl KernelView {
     }
 
     /// Records a write.
-    pub fn note_write(&self) {
+    pub fn note_write(&self, thread: u32) {
         self.is_written.store(true, Ordering::Release);
+        self.writer.store(thread, Ordering::Relaxed);
+    }
+
+    /// The thread that wrote last; zero if there is none, or it is invisible.
+    pub fn writer(&self) -> u32 {
+        self.writer.load(Ordering::Relaxed)
     }
 
     /// True if something was written since the file was opened last.

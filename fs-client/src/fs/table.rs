@@ -679,13 +679,13 @@ mod tests {
         assert!(!open(Some(1)), "nobody knows what the kernel has");
         assert!(open(Some(1)) && !open(Some(2)) && open(Some(2)));
         assert!(!open(None) && !open(Some(2)), "it may have been another one in between");
-        table.file(ino).unwrap().kernel_view.note_write();
+        table.file(ino).unwrap().kernel_view.note_write(1);
         assert!(!open(Some(2)) && open(Some(2)));
         for _ in 0..8 {
             table.close(ino);
         }
         assert!(open(Some(2)), "also when it was closed");
-        table.file(ino).unwrap().kernel_view.note_write();
+        table.file(ino).unwrap().kernel_view.note_write(1);
         table.close(ino);
         assert!(!open(Some(2)), "what was written may have been lost");
     }

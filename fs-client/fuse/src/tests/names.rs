@@ -195,3 +195,33 @@ fn attributes_that_arrive_after_their_invalidation_are_not_used() {
     assert_eq!(lister.join().unwrap(), (2, 3));
     fixture.unmount_all();
 }
+
+/// The kernel subtracts a removed name from whatever count it has, and refuses to link a file whose count is zero.
+#[test]
+fn link_succeeds_while_another_thread_removes_other_names_of_the_file() {
+    let mut fixture = Fixture::new(1, KernelCache::On);
+    let base = fixture.path(0, "base");
+    fs::write(&base, "x").unwrap();
+    std::thread::scope(|threads| {
+        for number in 0..3 {
+            let directory = fixture.path(0, &number.to_string());
+            let base = &base;
+            threads.spawn(move || {
+                fs::create_dir(&directory).unwrap();
+                let name = directory.join("link");
+                for round in 0..1500 {
+                    fs::hard_link(base, &name).unwrap();
+                    assert!(fs::metadata(base).unwrap().nlink() > 1);
+                    if round % 2 == 1 {
+                        fs::write(directory.join("new"), "").unwrap();
+                        fs::rename(directory.join("new"), &name).unwrap();
+                    }
+                    fs::remove_file(&name).unwrap();
+                    assert_ne!(fs::metadata(base).unwrap().nlink(), 0);
+                }
+            });
+        }
+    });
+    assert_eq!(fs::metadata(&base).unwrap().nlink(), 1);
+    fixture.unmount_all();
+}

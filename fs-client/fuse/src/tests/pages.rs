@@ -218,3 +218,42 @@ fn sendfile_reaches_the_end_of_a_file_that_has_grown_and_then_changed_its_mode()
     drop(reader);
     fixture.unmount_all();
 }
+
+#[test]
+fn stat_flushes_a_large_write_only_for_its_writer() {
+    const BYTES: u64 = 1 << 20;
+    /// After this time the mount may have flushed by itself.
+    const UNFLUSHED_TIME: Duration = Duration::from_secs(4);
+    let mut fixture = Fixture::new(2, KernelCache::On);
+    let here = fixture.path(0, "f");
+    let there = fixture.path(1, "f");
+    File::create(&here)
+        .unwrap()
+        .set_modified(std::time::UNIX_EPOCH)
+        .unwrap();
+
+    // Started first, because a child closes the descriptors that it has inherited, which flushes.
+    let mut bystander = Command::new("sh")
+        .args(["-c", r#"read go; stat -c '%s %Y' "$0""#])
+        .arg(&here)
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    let began = std::time::Instant::now();
+    let mut file = OpenOptions::new().write(true).open(&here).unwrap();
+    file.write_all(&vec![1; BYTES as usize]).unwrap();
+
+    drop(bystander.stdin.take());
+    let shown = String::from_utf8(bystander.wait_with_output().unwrap().stdout).unwrap();
+    let (size, modified) = shown.trim().split_once(' ').unwrap();
+    assert_eq!(size, BYTES.to_string());
+    assert_ne!(modified, "0");
+    assert!(fs::metadata(&there).unwrap().len() == 0 || began.elapsed() > UNFLUSHED_TIME);
+
+    let own = file.metadata().unwrap().modified().unwrap();
+    drop(file);
+    assert_eq!(fs::metadata(&here).unwrap().modified().unwrap(), own);
+    assert!(comes_soon(|| fs::metadata(&there).unwrap().len() == BYTES));
+    fixture.unmount_all();
+}

@@ -85,7 +85,8 @@ impl Writes<'_> {
         }
     }
 
-    pub(in crate::fs) fn holds_attrs(self, file: &OpenFile) -> bool {
+    /// True if the file has a held change.
+    pub fn holds_attrs(self, file: &OpenFile) -> bool {
         self.with_state(file, |state| state.held().is_some())
     }
 }
