@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod backup;
+mod cache_room;
 mod causal;
 mod changes;
 mod chaos;

@@ -115,6 +115,17 @@ impl Directory {
         }
     }
 
+    /// The sub-folders that exist.
+    pub(super) fn shards(&self) -> Vec<u8> {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().map_while(Result::ok);
+        let shards = entries.filter_map(|entry| u8::from_str_radix(entry.file_name().to_str()?, 16).ok());
+        shards.collect()
+    }
+
+    pub(super) fn remove_empty_shard(&self, shard: u8) {
+        let _ = fs::remove_dir(self.shard(shard));
+    }
+
     /// Whether the part has a file of its length.
     pub(super) fn holds(&self, part: &Part) -> bool {
         fs::metadata(self.path(*part)).is_ok_and(|metadata| fits(&metadata, part))

@@ -12,6 +12,7 @@ mod capacity;
 mod checksums;
 mod direct_reads;
 mod directory;
+mod ended;
 pub(crate) mod memory;
 mod policy;
 mod rebuild;
@@ -27,12 +28,11 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
-use rustix::fs::{fstatvfs, statvfs};
 
 use self::capacity::Disk;
 use self::checksums::{Checksums, Source};
@@ -43,6 +43,9 @@ use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
+
+/// How often a watched cache looks at its disk's free room.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The memory that the index takes for one blob.
 const ENTRY_BYTES: usize = 300;
@@ -74,8 +77,8 @@ pub struct CacheConfig {
     pub folder: PathBuf,
     /// The room that its files may take. Default 10 GiB.
     pub bytes_max: u64,
-    /// Within `bytes_max`, take at most half of the disk, and leave a part of it free. Default no.
-    pub follows_disk: bool,
+    /// Within `bytes_max`, take at most half of the disk. Default no.
+    pub takes_half_of_disk: bool,
     /// Each file takes a multiple of this. Default 4 KiB, as on ext4 and XFS.
     pub block_bytes: u32,
     /// Blobs and blocks kept, whatever their size. Default 200,000; see [`CacheConfig::with_index_memory`].
@@ -91,7 +94,7 @@ impl CacheConfig {
         CacheConfig {
             folder: folder.into(),
             bytes_max: 10 << 30,
-            follows_disk: false,
+            takes_half_of_disk: false,
             block_bytes: 4096,
             blobs_max: BLOBS_MIN,
             open_files_max: 256,
@@ -175,13 +178,9 @@ impl Cache {
         let lock = directory.lock_file().map_err(cannot(&config, "create it"))?;
         lock.acquire().map_err(cannot(&config, "lock it"))?;
         directory.clean().map_err(cannot(&config, "clean it"))?;
-        if config.follows_disk {
-            let disk = Disk::from(
-                fstatvfs(&lock.0)
-                    .map_err(io::Error::from)
-                    .map_err(cannot(&config, "measure its disk"))?,
-            );
-            config.bytes_max = config.bytes_max.min(disk.cache_bytes_max());
+        if config.takes_half_of_disk {
+            let disk = Disk::of(&config.folder).map_err(cannot(&config, "measure its disk"))?;
+            config.bytes_max = config.bytes_max.min(disk.default_cache_bytes());
         }
 
         let bytes_max = config.bytes_max;
@@ -211,13 +210,33 @@ impl Cache {
         Ok(cache)
     }
 
-    /// Adapts the capacity to the disk's free room. The next insert evicts what exceeds it.
+    /// Has the cache give room back also while it is idle, until it is dropped. The unused caches two levels below
+    /// `neighbours` give theirs back first.
+    pub fn watch_disk(&self, neighbours: Option<PathBuf>) -> Result<()> {
+        let cache = Arc::downgrade(&self.shared);
+        let folder = self.folder().to_owned();
+        let watch = move || {
+            loop {
+                std::thread::sleep(WATCH_INTERVAL);
+                if let Some(root) = &neighbours {
+                    ended::give_room_back(root, &folder);
+                }
+                let Some(shared) = cache.upgrade() else { return };
+                Cache { shared }.follow_disk();
+            }
+        };
+        let spawned = std::thread::Builder::new().name("cache-room".into()).spawn(watch);
+        spawned.map(drop).map_err(cannot(&self.shared.config, "watch its disk"))
+    }
+
+    /// Adapts the capacity to the disk's free room, and evicts what exceeds it.
     fn follow_disk(&self) {
         let config = &self.shared.config;
-        if let Some(Ok(disk)) = config.follows_disk.then(|| statvfs(&config.folder)) {
-            let mut index = self.shared.index.lock();
-            index.capacity = config.bytes_max.min(Disk::from(disk).capacity(index.status.bytes));
-        }
+        let Ok(disk) = Disk::of(&config.folder) else { return };
+        self.with_index(|index, victims| {
+            index.capacity = config.bytes_max.min(disk.capacity(index.status.bytes));
+            index.give_back(index.status.bytes.saturating_sub(index.capacity), victims);
+        });
     }
 
     /// The checksums of a blob that has been verified as a whole.

@@ -67,8 +67,8 @@ impl Cache {
                     if index.entry(&part).is_some() {
                         continue;
                     }
-                    // If the capacity adapts to the disk's free space, it has so far counted this file as another
-                    // program's. So the capacity grows by the file's size.
+                    // The capacity adapts to the disk's free space, and has so far counted this file as another
+                    // program's. So it grows by the file's size.
                     let len = u64::from(footprint(&part, index.block_bytes));
                     index.capacity = index.capacity.saturating_add(len).min(config.bytes_max);
                     index.status.bytes += len;

@@ -14,9 +14,9 @@ const NOT_DISKS: [u32; 6] = [0x6573_5546, 0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00
 /// The statfs(2) type of a container's own files.
 const OVERLAY: u32 = 0x794c_7630;
 
-/// The folder that holds this user's caches for a cluster and region, if the user has a home.
-pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
-    let root = if rustix::process::geteuid().is_root() {
+/// The folder that holds all of this user's caches, if the user has a home.
+pub fn root() -> Option<PathBuf> {
+    let caches = if rustix::process::geteuid().is_root() {
         PathBuf::from("/var/cache")
     } else {
         let absolute = |name| {
@@ -26,20 +26,21 @@ pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
         };
         absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")))?
     };
-    Some(
-        root.join("globalfs/blobs")
-            .join(format!("{region}@{cluster}").replace('/', "_")),
-    )
+    Some(caches.join("globalfs/blobs"))
 }
 
-/// Whether a cache without a configured size may follow its disk, that is, take its size from the disk's free space.
-/// Among a container's own files it may not, because Kubernetes evicts pods when that disk fills up.
-pub fn may_follow_disk(folder: &Path) -> bool {
+/// The folder that holds this user's caches for a cluster and region.
+pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
+    Some(root()?.join(format!("{region}@{cluster}").replace('/', "_")))
+}
+
+/// Whether a cache without a configured size may take half of its disk. Among a container's own files it may not, because
+/// those often have a smaller limit than their disk shows.
+pub fn may_take_half_of_disk(folder: &Path) -> bool {
     file_system_of(folder).is_some_and(|disk| is_local_disk(&disk) && disk.f_type as u32 != OVERLAY)
 }
 
-/// Opens the first cache below the configured folder that no other mount uses. One of a fixed size takes at most half
-/// of the disk's free space.
+/// Opens the first cache below the configured folder that no other mount uses.
 pub fn open(config: &CacheConfig) -> anyhow::Result<Cache> {
     let place = &config.folder;
     let disk = file_system_of(place).context("cannot determine the directory's file system")?;
@@ -47,15 +48,8 @@ pub fn open(config: &CacheConfig) -> anyhow::Result<Cache> {
         bail!("the directory is not on a local disk");
     }
 
-    let free_bytes = disk.f_bavail.saturating_mul(disk.f_bsize as u64);
-    let bytes_max = if config.follows_disk {
-        config.bytes_max
-    } else {
-        config.bytes_max.min(free_bytes / 2)
-    };
     let open = |number: usize| {
         Cache::open(CacheConfig {
-            bytes_max,
             folder: place.join(number.to_string()),
             ..config.clone()
         })
@@ -81,8 +75,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_in_memory_does_not_follow_its_disk() {
-        assert!(!may_follow_disk(Path::new("/dev/shm/new/cache")));
+    fn cache_in_memory_does_not_take_half_of_it() {
+        assert!(!may_take_half_of_disk(Path::new("/dev/shm/new/cache")));
     }
 
     #[test]

@@ -421,15 +421,15 @@ fn store_with(
 fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, StoreLimits)> {
     let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
     let config_of = |folder: &PathBuf, size: &Option<ByteSize>| {
-        let follows_disk = size.is_none() && default_cache::may_follow_disk(folder);
-        let bytes_max = if follows_disk {
+        let takes_half_of_disk = size.is_none() && default_cache::may_take_half_of_disk(folder);
+        let bytes_max = if takes_half_of_disk {
             u64::MAX
         } else {
             size.unwrap_or(cluster::config::SMALL_CACHE).0
         };
         CacheConfig {
             bytes_max,
-            follows_disk,
+            takes_half_of_disk,
             ..CacheConfig::new(folder).with_index_memory(memory / 4)
         }
     };
@@ -452,6 +452,11 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
             opened.ok()
         }),
     };
+
+    if let Some(cache) = &cache {
+        // A configured cache may well share its disk with the default ones of earlier mounts.
+        cache.watch_disk(default_cache::root()).or_kind(ErrorKind::Other)?;
+    }
 
     // Without a disk cache, fetched data must stay in memory until the kernel has read all its pieces.
     let (fetched, kept) = if cache.is_some() {
