@@ -11,6 +11,7 @@
 
 mod block;
 mod bucket;
+mod budget;
 mod cache;
 mod encryption;
 mod error;

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::bucket::backend::{Backend, Backends};
 use crate::bucket::failure::{Failure, FailureKind};
+use crate::budget::Budget;
 use crate::cache::Purpose;
 use crate::cache::memory::MemoryCache;
 use crate::cache::write_behind::WriteBehind;
@@ -157,10 +157,10 @@ pub(crate) struct StoreInner {
     /// How much of the fetched data gets read, which limits speculative prefetches.
     pub(crate) usage: Mutex<Usage>,
     pub(crate) locality: Mutex<Locality>,
-    /// Bounds the memory of fetches. One permit stands for one byte.
-    pub(crate) fetch_budget: Semaphore,
+    /// Bounds the memory of fetches.
+    pub(crate) fetch_budget: Budget,
     /// Further memory, only for blobs that this process supplies to other mounts.
-    pub(crate) fetch_reserve: Semaphore,
+    pub(crate) fetch_reserve: Budget,
     /// The progress of the fetches that hold the budget.
     pub(crate) fetches: Progress,
     pub(crate) memory: Mutex<MemoryCache>,
@@ -230,8 +230,8 @@ impl BlobStore {
                 flights: Mutex::new(HashMap::new()),
                 preloads: Mutex::default(),
                 backlog: Mutex::default(),
-                fetch_budget: Semaphore::new(fetch_budget),
-                fetch_reserve: Semaphore::new(fetch_reserve),
+                fetch_budget: Budget::new(fetch_budget),
+                fetch_reserve: Budget::new(fetch_reserve),
                 fetches: Progress::default(),
                 block_flights: Mutex::default(),
                 write_behind: WriteBehind::new(fetch_budget / 2),

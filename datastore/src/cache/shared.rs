@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{AcquireError, SemaphorePermit};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
 use super::Purpose;
@@ -104,11 +104,15 @@ impl StoreInner {
     ///
     /// Mounts that share their caches may each have spent their whole budget on requests to the others. So the fetches
     /// that answer those requests can also use a reserve, whose holders never wait for a mount.
-    pub(crate) async fn acquire_budget(&self, blob: &BlobRef, bytes: u32) -> Result<SemaphorePermit<'_>, AcquireError> {
+    pub(crate) async fn acquire_budget(
+        &self,
+        blob: &BlobRef,
+        bytes: u32,
+    ) -> Result<OwnedSemaphorePermit, AcquireError> {
         tokio::select! {
             biased;
-            permit = self.fetch_budget.acquire_many(bytes) => permit,
-            permit = self.fetch_reserve.acquire_many(bytes), if self.supplies_mounts(blob) => permit,
+            permit = self.fetch_budget.acquire(bytes) => permit,
+            permit = self.fetch_reserve.acquire(bytes), if self.supplies_mounts(blob) => permit,
         }
     }
 }
@@ -224,7 +228,7 @@ mod tests {
             has_this_process: false,
         }));
 
-        store.shared.fetch_budget.forget_permits(usize::MAX);
+        store.shared.fetch_budget.spend();
         assert_eq!(store.get(&supplied, 0..1000).await.unwrap(), data);
         assert!(store.get(&other, 0..2000).await.is_err());
     }

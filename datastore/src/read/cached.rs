@@ -120,7 +120,7 @@ impl StoreInner {
     /// Beside a disk cache the memory cache is small, and borrows half of what fetches leave of their budget.
     pub(crate) fn spare_bytes(&self) -> usize {
         if self.cache.is_some() {
-            self.fetch_budget.available_permits() / 2
+            self.fetch_budget.free_bytes() / 2
         } else {
             0
         }

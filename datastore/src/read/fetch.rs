@@ -1,6 +1,6 @@
 //! Fetches of whole blobs. All concurrent readers of a blob share one fetch, its *flight* (singleflight).
 //!
-//! A fetch first takes the blob's length from the *fetch budget*, a semaphore that bounds the memory of all fetches. A
+//! A fetch first takes the blob's length from the *fetch budget*, which bounds the memory of all fetches. A
 //! process without keys for the buckets then asks its *relay*, which reads them on its behalf. Any other asks the cache
 //! that is shared between machines, and then the blob's *holders*. The readers get the verified bytes before the blob
 //! is written to the disk cache.
@@ -18,7 +18,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use object_store::path::Path;
 use parking_lot::Mutex;
-use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::sources::{Holder, KnownSource};
@@ -138,7 +138,7 @@ impl StoreInner {
         &self,
         blob: &BlobRef,
         progress: &Progress,
-    ) -> Result<(Bytes, Option<SemaphorePermit<'_>>)> {
+    ) -> Result<(Bytes, Option<OwnedSemaphorePermit>)> {
         // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok((data, None));

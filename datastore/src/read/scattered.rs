@@ -140,7 +140,7 @@ impl BlobStore {
             return self.prefetch(blob);
         }
 
-        let may_start = self.shared.fetch_budget.available_permits() >= range.len() * BUDGET_FACTOR as usize;
+        let may_start = self.shared.fetch_budget.free_bytes() >= range.len() * BUDGET_FACTOR as usize;
         if may_start {
             self.shared.start_blocks(blob, &range);
         }

@@ -10,12 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::unconstrained;
 
 use super::discard::Discards;
 use super::divert::{Handling, Targets};
+use crate::budget::Budget;
 use crate::progress::{Progress, timeout};
 use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result, workers};
 
@@ -25,7 +28,8 @@ const RELEASED_MAX: usize = 4096;
 /// Limits of an [`Uploader`].
 #[derive(Clone, Debug)]
 pub struct UploaderConfig {
-    /// Bytes of blobs that are not uploaded yet; a writer waits when it is full. Default 64 MiB.
+    /// Bytes of blobs that are not uploaded yet; a writer waits when it is full. Short blobs have up to 2 MiB more.
+    /// Default 64 MiB.
     pub buffer_bytes_max: usize,
     /// Most concurrent uploads. The bucket's limit or, with large blobs, the buffer may allow fewer. Default 64.
     pub parallel_max: usize,
@@ -64,8 +68,7 @@ pub struct Uploader {
 struct UploaderInner {
     store: BlobStore,
     config: UploaderConfig,
-    /// One permit for each free byte of the buffer.
-    buffer: Arc<Semaphore>,
+    buffer: Budget,
     /// One permit for each upload that may run at once.
     parallel: Semaphore,
     progress: Progress,
@@ -133,7 +136,7 @@ impl Uploader {
             shared: Arc::new(UploaderInner {
                 discards: Discards::new(store.clone()),
                 store,
-                buffer: Arc::new(Semaphore::new(buffer_bytes_max)),
+                buffer: Budget::new(buffer_bytes_max),
                 parallel: Semaphore::new(parallel_max),
                 progress: Progress::default(),
                 config,
@@ -219,13 +222,13 @@ impl Uploader {
 
     /// Takes room in the buffer. If there is none, retries the failed uploads and waits. Fails if a bucket is full.
     async fn room(&self, len_bytes: u32) -> Result<Option<OwnedSemaphorePermit>> {
-        let buffer = Arc::clone(&self.shared.buffer);
-        if let Ok(room) = Arc::clone(&buffer).try_acquire_many_owned(len_bytes) {
-            return Ok(Some(room));
+        let mut room = Box::pin(self.shared.buffer.acquire(len_bytes));
+        // Unconstrained, or a task that has used up its turn would take the buffer for full.
+        if let Some(room) = unconstrained(&mut room).now_or_never() {
+            return Ok(room.ok());
         }
         let ids: Vec<BlobId> = self.shared.uploads.lock().keys().copied().collect();
         self.retry(&ids);
-        let room = buffer.acquire_many_owned(len_bytes);
         let full = async {
             match self.flush(&ids).await {
                 Err(error @ Error::Full { .. }) => error,
@@ -343,7 +346,7 @@ impl Uploader {
     /// As [`UploaderStatus::bytes`], without a look at each blob.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
-        self.shared.config.buffer_bytes_max - self.shared.buffer.available_permits()
+        self.shared.buffer.used_bytes()
     }
 
     /// Counts the blobs and bytes in the buffer.

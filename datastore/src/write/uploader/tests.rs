@@ -151,7 +151,7 @@ async fn abandoned_blobs_free_their_room_and_wake_those_who_wait() {
     assert!(matches!(error, Error::Abandoned { id } if id == ids[0]), "{error}");
     assert_eq!(uploader.status(), UploaderStatus::default());
     assert_eq!(
-        uploader.shared.buffer.available_permits(),
+        uploader.shared.buffer.free_bytes(),
         uploader.shared.config.buffer_bytes_max
     );
     tokio::time::sleep(Duration::from_secs(60)).await;
