@@ -1,5 +1,7 @@
 //! Log lines on stderr, and traces by OTLP if the environment asks for them.
 
+mod repeats;
+
 use std::io::IsTerminal;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,11 +13,12 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, Span, SpanData, SpanProcessor};
 use tracing::subscriber::set_global_default;
-use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
+use self::repeats::RepeatLimit;
 use crate::args::LogFormat;
 use crate::output::{self, tell};
 
@@ -50,7 +53,7 @@ pub fn init(format: LogFormat, default: &str) {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
 
-    let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
+    let registry = tracing_subscriber::registry().with(lines.with_filter(filter.and(RepeatLimit::new())));
     // A second call, which only tests make, leaves the first subscriber in place. `try_init` would also
     // pass on the `log` records of libraries, but only with a feature that the tests' dependencies switch on.
     let _ = match tracer() {
