@@ -24,6 +24,10 @@ const BUFFER_SHARE: usize = 3;
 /// `is_vacant` gives up on a prefix with more deleted rows than this.
 const VACANCY_TOMBSTONES_MAX: u64 = 256;
 
+/// Scans step over deleted rows, so an emptied directory would stay slow until its rows happen to be compacted. A write
+/// buffer is therefore flushed if a scan meets this many in a row, and a table with such a stretch is compacted.
+const TOMBSTONES_MAX: usize = 4096;
+
 /// RocksDB keeps at most this many files open.
 const OPEN_FILES_MAX: i32 = 256;
 /// The magic number of Btrfs in statfs(2).
@@ -59,7 +63,10 @@ fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options {
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_format_version(5);
 
-    let mut options = Options::default();
+    // The binding has no setter for this option.
+    let mut options = Options::default()
+        .get_options_from_string(format!("memtable_op_scan_flush_trigger={TOMBSTONES_MAX}"))
+        .expect("RocksDB is linked statically, and has this option");
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size((memory_bytes / BUFFER_SHARE / 2).clamp(1 << 20, 64 << 20));
@@ -68,6 +75,7 @@ fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options {
     options.set_memtable_whole_key_filtering(true);
     options.set_max_write_buffer_number(3);
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.add_compact_on_deletion_collector_factory(2 * TOMBSTONES_MAX, TOMBSTONES_MAX, 0.0);
     options
 }
 
