@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Args;
-use cluster::error::{ErrorKind, Failure, Result};
+use clap::{Args, Parser};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::units::ByteSize;
 use daemons::http::Address;
-use daemons::node::{self, AuditConfig, FirstStart, Plan};
+use daemons::node::{self, AuditConfig, FirstStart, Plan, Tuning};
 
 use super::node_admin::{self, NodeAction};
 use super::service::{self, Parent};
@@ -55,6 +55,17 @@ pub struct NodeArgs {
     /// same effect once.
     #[arg(long)]
     found: bool,
+    #[command(flatten)]
+    tuning: TuningArgs,
+    #[command(flatten)]
+    parent: Parent,
+    #[command(subcommand)]
+    action: Option<NodeAction>,
+}
+
+// The options that a node also takes from its environment.
+#[derive(Debug, Parser)]
+pub struct TuningArgs {
     /// Memory budget; overrides limits.node_memory of the configuration
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_NODE_MEMORY", hide_env_values = true)]
     memory: Option<ByteSize>,
@@ -71,10 +82,28 @@ pub struct NodeArgs {
     /// Also record requests for the contents of files and directories
     #[arg(long, requires = "audit")]
     audit_reads: bool,
-    #[command(flatten)]
-    parent: Parent,
-    #[command(subcommand)]
-    action: Option<NodeAction>,
+}
+
+impl TuningArgs {
+    /// For a command that runs a node, and has none of these options itself.
+    pub fn from_environment() -> Result<TuningArgs> {
+        TuningArgs::try_parse_from(["globalfs"]).or_kind_with(
+            ErrorKind::InvalidInput,
+            || "a variable for an option of `globalfs node` is wrong",
+        )
+    }
+
+    pub fn tuning(&self) -> Tuning {
+        Tuning {
+            memory: self.memory,
+            metrics: self.metrics,
+            console: self.console,
+            audit: self.audit.clone().map(|path| AuditConfig {
+                path,
+                has_reads: self.audit_reads,
+            }),
+        }
+    }
 }
 
 impl NodeArgs {
@@ -114,13 +143,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
             (false, true) => FirstStart::NewDisk,
             (false, false) => FirstStart::No,
         },
-        memory: args.memory,
-        metrics: args.metrics,
-        console: args.console,
-        audit: args.audit.clone().map(|path| AuditConfig {
-            path,
-            has_reads: args.audit_reads,
-        }),
+        tuning: args.tuning.tuning(),
     };
     node::run(
         find::cluster(globals.config.as_deref(), None)?,

@@ -11,10 +11,12 @@ use cluster::error::Result;
 use cluster::paths::absolute;
 use daemons::cache::sharing::ShareCache;
 use daemons::launch::{Launch, Mode, SYSTEM_HOME, run_unit_once};
+use daemons::node::Tuning;
 use daemons::program::Program;
 use serde_json::json;
 use setup::{Site, recovery};
 
+use super::node::TuningArgs;
 use super::service::{self, Parent};
 use crate::args::OutputArgs;
 use crate::exit::Exit;
@@ -95,10 +97,15 @@ impl SiteArgs {
         // With the hidden `--die-with`, this process ends when its parent does.
         self.parent.bind()?;
         let mount = self.mount.as_deref().map(absolute);
+        let mut tuning = Tuning::default();
+        if is_server && self.foreground {
+            tuning = TuningArgs::from_environment()?.tuning();
+        }
         let mut launch = Launch {
             mode: self.mode(),
             mount,
             share_cache: self.share_cache,
+            tuning,
         };
         launch.check(is_server).map(|()| launch)
     }

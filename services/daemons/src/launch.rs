@@ -54,6 +54,8 @@ pub struct Launch {
     pub mount: Option<PathBuf>,
     /// The new default for the machine's mounts, if it is to change.
     pub share_cache: Option<ShareCache>,
+    /// For a node that runs in the foreground.
+    pub tuning: node::Tuning,
 }
 
 impl Launch {
@@ -111,7 +113,7 @@ impl Launch {
         };
 
         match (self.mode, &self.mount) {
-            (Mode::Foreground, None) => return serve(cluster, program, on_ready),
+            (Mode::Foreground, None) => return serve(cluster, self.tuning.clone(), program, on_ready),
             (Mode::Foreground, Some(point)) => {
                 program
                     .progress
@@ -258,7 +260,12 @@ fn await_first_layout(cluster: &Cluster, progress: &Progress) -> Result {
 }
 
 /// Runs the node in this process, and holds back its ready line until the node has its replicas.
-fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + Send + 'static) -> Result {
+fn serve(
+    cluster: Cluster,
+    tuning: node::Tuning,
+    program: &Program,
+    on_ready: impl FnOnce(&Cluster) + Send + 'static,
+) -> Result {
     let (announce, announced) = mpsc::channel::<String>();
 
     let file = cluster.clone();
@@ -283,10 +290,7 @@ fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + 
         accepts_tcp: true,
         listen: None,
         data: None,
-        memory: None,
-        metrics: None,
-        console: None,
-        audit: None,
+        tuning,
     };
     node::run(
         cluster,

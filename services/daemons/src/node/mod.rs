@@ -67,6 +67,13 @@ pub struct Plan {
     pub data: Option<PathBuf>,
     /// Whether an empty data directory may be initialised, and as what.
     pub first_start: FirstStart,
+    /// The settings that any start of a node may have.
+    pub tuning: Tuning,
+}
+
+/// A node's memory, and the ways to observe it.
+#[derive(Clone, Default)]
+pub struct Tuning {
     /// The memory budget.
     pub memory: Option<ByteSize>,
     /// Where to serve metrics.
@@ -108,10 +115,12 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     denied::learn(&cluster, live.topology());
     let listen = config.listen;
     let metrics = plan
+        .tuning
         .metrics
         .map(|address| Server::bind(address, "--metrics"))
         .transpose()?;
     let console = plan
+        .tuning
         .console
         .map(|address| Server::bind(address, "--console"))
         .transpose()?;
@@ -278,11 +287,11 @@ fn node_config(cluster: &Cluster, plan: &Plan) -> Result<NodeConfig> {
     // With `--listen` the node's own name need not resolve, as it may not early in a boot.
     node.listen = plan.listen.map(|listen| listen.to_string()).or(node.listen);
     let config = config_of(cluster, &node)?;
-    let memory = plan.memory.unwrap_or(cluster.limits.node_memory);
+    let memory = plan.tuning.memory.unwrap_or(cluster.limits.node_memory);
     Ok(NodeConfig {
         data_dir: plan.data.clone().unwrap_or(config.data_dir),
         first_start: plan.first_start,
-        audit: plan.audit.clone(),
+        audit: plan.tuning.audit.clone(),
         limits: Limits {
             log_bytes_max: cluster.limits.node_log.0,
             ..limits(memory, cluster.groups.len())
