@@ -17,6 +17,8 @@ confirm: 0
 imagePullSecrets: []
 env: []
 serviceAccountAnnotations: {}
+# Azure's workload identity needs { azure.workload.identity/use: "true" }.
+podLabels: {}
 
 servers:
   # With 0, the driver uses a cluster that runs elsewhere. Drain and remove a server before you lower this.
@@ -44,7 +46,7 @@ driver:
   # Options for `globalfs mount`. Raise the memory and its request together.
   options: -o metrics=0.0.0.0:9401
   memory: 256MiB
-  # The disk cache, on each machine's own disk; at most half of the free room. Empty leaves it to `limits.cache`, or at 1 GiB.
+  # The disk cache, on each machine's own disk, of which it leaves a fifth free. Empty leaves it to `limits.cache`, or at 1 GiB.
   cacheSize: 16GiB
   # The machines share those caches, and fetch each blob once for all. That needs UDP port 4600 open between the mounts' pods.
   shareCache: false

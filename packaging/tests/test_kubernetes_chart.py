@@ -26,6 +26,7 @@ EXTRAS = {
     "imagePullSecrets": [{"name": "registry"}],
     "env": [{"name": "TZ", "value": "UTC"}],
     "serviceAccountAnnotations": {"example.com/role": "storage"},
+    "podLabels": {"example.com/use": "true"},
 }
 
 
@@ -108,6 +109,11 @@ def test_three_servers_come_up_and_a_pod_writes(site):
     with site.pod("work") as sh:
         sh("dd if=/dev/urandom of=file bs=1M count=12 conv=fsync; sha256sum file >sum")
         assert "1.0G" in sh("df -h .")
+
+
+def test_every_pod_has_the_labels(site):
+    pods = json.loads(site.kubectl(OURS, "get", "pods", "-l", "example.com/use=true", "-ojson"))["items"]
+    assert len(pods) == 5
 
 
 def test_every_pod_has_the_pull_secrets_the_environment_and_the_role(site):

@@ -42,6 +42,7 @@ metadata: { name: globalfs-mount, namespace: {{ quote .Release.Namespace }}, ann
   {{- end }}
   {{- if eq $object.kind "DaemonSet" }}
     {{- $pod := set $object.spec.template.spec "imagePullSecrets" ($.Values.imagePullSecrets | default list) }}
+    {{- $_ := merge $object.spec.template.metadata.labels ($.Values.podLabels | default dict) }}
     {{- $ours := first $pod.containers }}
     {{- range $.Values.env }}{{ $_ := set $ours "env" (append ($ours.env | default list) .) }}{{ end }}
   {{- else if and $annotations (eq $object.kind "ServiceAccount") }}

@@ -47,7 +47,7 @@ spec:
         {{- end }}
   template:
     metadata:
-      labels: { app: globalfs-server }
+      labels: {{ merge (dict "app" "globalfs-server") (.Values.podLabels | default dict) | toJson }}
       annotations: { kubectl.kubernetes.io/default-container: server }
     spec:
       serviceAccountName: globalfs-server
