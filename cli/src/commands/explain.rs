@@ -23,7 +23,7 @@ use crate::tool;
   globalfs explain /mnt/globalfs/eu/report.txt
   globalfs --config cluster.toml explain /eu
 
-Costs are round trips to other regions and, with an emulated network, their minimum duration. Disk flushes and \
+Costs are round trips to other regions, and their minimum duration as the nodes have measured it. Disk flushes and \
 processing come on top. Each group is assumed to be led by its preferred primary.")]
 pub struct ExplainArgs {
     /// A path in a mount, or an absolute path in the volume; it need not exist
@@ -112,8 +112,10 @@ fn as_text(report: &Report<'_>) -> String {
         text.push_str(&format!("By policy, contents are kept in {in_effect}.\n"));
     }
     text.extend(report.promises.iter().map(|promise| format!("Now {promise}.\n")));
-    if !report.emulated {
-        text.push_str("Distances are not known: there is no emulated network.\n");
+    if !report.has_distances {
+        text.push_str(
+            "Durations are left out, because some regions have no node that has measured its distance to the others.\n",
+        );
     }
     text
 }

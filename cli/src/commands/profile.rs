@@ -200,5 +200,14 @@ fn render(profile: &Profile, rows: usize) -> String {
     ] {
         text.extend((count > 0).then(|| format!("\n{count} {what}\n")));
     }
+
+    if let Some(seconds) = profile.far_change_seconds() {
+        text.push_str(&format!(
+            "\nCreating, renaming or removing a name takes {:.0} ms, as if the directory lived in another region. \
+             `globalfs explain PATH` shows where it lives.\nIf it is far, move it here with `globalfs place set`, or \
+             mount with `-o durability=fsync`, under which such calls need not wait.\n",
+            seconds * 1e3
+        ));
+    }
     text
 }

@@ -13,6 +13,9 @@ use crate::pki::{self, PeerName, Role};
 use crate::transport::Transport;
 use crate::trust::{CertificateInfo, Serial};
 
+/// The end of the refusal that every new machine gets until its admission has reached the node.
+pub(crate) const NOT_LISTED: &str = "the cluster's roster does not list its key";
+
 /// The entries of a [`Denylist`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Denied {
@@ -46,7 +49,7 @@ impl Listed {
                 .refusals
                 .get(key)
                 .cloned()
-                .unwrap_or_else(|| format!("{peer}: the cluster's roster does not list its key"))),
+                .unwrap_or_else(|| format!("{peer}: {NOT_LISTED}"))),
         }
     }
 }

@@ -10,6 +10,13 @@ use serde::Serialize;
 /// The most paths or processes that are counted separately. Further ones are counted together.
 const KEYS_MAX: usize = 200_000;
 
+/// The operations that wait for a directory's group, as the access log names them.
+const NAME_CHANGES: [&str; 5] = ["create", "make", "remove", "rename", "link"];
+/// A change within a region takes a few milliseconds, and hardly two regions are closer than this.
+const FAR_SECONDS_MIN: f64 = 0.02;
+/// Fewer changes may have met a pause.
+const FAR_CHANGES_MIN: u64 = 10;
+
 /// The totals of one operation, path or process.
 #[derive(Clone, Default, Serialize)]
 pub struct Cost {
@@ -108,6 +115,18 @@ impl Profile {
             cost.bytes = cost.bytes.saturating_add(access.bytes);
             cost.errors += u64::from(access.errno != 0);
         }
+    }
+
+    /// The mean duration of the changes of names, in seconds, if that suggests that they wait for another region.
+    pub fn far_change_seconds(&self) -> Option<f64> {
+        let [by_operation, ..] = &self.costs;
+        let changes = Vec::from_iter(NAME_CHANGES.iter().filter_map(|name| by_operation.get(*name)));
+        let count: u64 = changes.iter().map(|cost| cost.count).sum();
+        let seconds: f64 = changes.iter().map(|cost| cost.seconds).sum();
+        if count < FAR_CHANGES_MIN {
+            return None;
+        }
+        Some(seconds / count as f64).filter(|mean| *mean >= FAR_SECONDS_MIN)
     }
 
     /// The operations, paths and processes that took the most time.

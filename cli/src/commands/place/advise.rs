@@ -56,6 +56,10 @@ pub fn run(runtime: &Runtime, globals: &Globals, args: &AdviseArgs, deadline: Du
             say!("{document}");
         } else {
             print(&report);
+            let is_client = cluster.enrolment.is_some() && !cluster.is_server();
+            if is_client && !report.moves.is_empty() {
+                say!("# run these commands on a server: a client may not move directories");
+            }
         }
         Ok(Exit::Done)
     }))

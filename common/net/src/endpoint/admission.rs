@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::{BROKEN, BUSY, Connection, EndpointInner, Incoming, REFUSED, Socket};
+use crate::denylist::NOT_LISTED;
 use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket};
 use crate::transport::Transport;
 use crate::{Error, Role};
@@ -134,7 +135,11 @@ async fn serve(
     let peer = match shared.verified_peer(&transport) {
         Ok(peer) => peer,
         Err(problem) => {
-            tracing::warn!(%address, problem, "connection refused; check the peer's certificate");
+            if problem.ends_with(NOT_LISTED) {
+                tracing::info!(%address, problem, "peer is not admitted; that is normal for a second while it joins");
+            } else {
+                tracing::warn!(%address, problem, "connection refused; check the peer's certificate");
+            }
             return transport.close(REFUSED, problem.as_bytes());
         }
     };

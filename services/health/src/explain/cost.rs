@@ -35,6 +35,32 @@ pub struct Distances<'a> {
     matrix: Option<Matrix>,
 }
 
+/// For each pair of regions, in alphabetical order, the shortest round trip that their nodes have measured, in
+/// microseconds.
+fn shortest_round_trips<'a>(nodes: &[NodeReport<'a>]) -> BTreeMap<(&'a str, &'a str), u64> {
+    let mut shortest = BTreeMap::new();
+    for one in nodes {
+        let Ok(status) = &one.answer else { continue };
+        for other in nodes {
+            let Some(us) = status.peers.get(other.name).and_then(|peer| peer.rtt_us) else {
+                continue;
+            };
+            let pair = (one.region.min(other.region), one.region.max(other.region));
+            let known = shortest.entry(pair).or_insert(us);
+            *known = us.min(*known);
+        }
+    }
+    shortest
+}
+
+/// Whether nodes have measured the round trip between every two regions.
+pub(super) fn are_all_measured(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> bool {
+    let measured = shortest_round_trips(nodes);
+    let between_regions = measured.keys().filter(|(one, other)| one != other).count();
+    let regions = cluster.region_names().len();
+    2 * between_regions >= regions * regions.saturating_sub(1)
+}
+
 impl<'a> Distances<'a> {
     /// Without a matrix, every link is up and has no latency.
     pub fn new(members: Members<'a>, matrix: Option<Matrix>) -> Self {
@@ -48,25 +74,10 @@ impl<'a> Distances<'a> {
         let emulated = cluster.wan.as_deref().and_then(|file| net::wan::read_file(file).ok());
         let mut matrix = emulated.or_else(|| Matrix::flat(&regions).ok());
 
-        let mut shortest = BTreeMap::new();
-        for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
-            if let Some(us) = one
-                .answer
-                .as_ref()
-                .ok()
-                .and_then(|status| status.peers.get(other.name)?.rtt_us)
-            {
-                let known = shortest
-                    .entry((one.region.min(other.region), one.region.max(other.region)))
-                    .or_insert(us);
-                *known = us.min(*known);
-            }
-        }
-
         if let Some(matrix) = &mut matrix {
             // An absurd time, or a region that the file lacks, is left as it is.
             let _ = matrix.include(&regions);
-            for ((one, other), us) in shortest {
+            for ((one, other), us) in shortest_round_trips(nodes) {
                 let _ = matrix.set_rtt(one, other, Duration::from_micros(us));
             }
         }

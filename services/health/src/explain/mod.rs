@@ -39,8 +39,8 @@ pub struct Report<'a> {
     /// What the client has found out about the path: its inode, its groups, and the regions of its contents.
     facts: Explanation,
     distances: Distances<'a>,
-    /// An emulated network gives the distances, so costs have a duration.
-    pub emulated: bool,
+    /// The distances are known, from an emulated network or from the nodes, so costs have a duration.
+    pub has_distances: bool,
     /// The promises that cover the path, once it is [judged](Self::judged).
     pub promises: Vec<promises::Report>,
     /// The regions that are to keep the contents, once the path is judged and if its group has answered.
@@ -65,23 +65,27 @@ impl<'a> Report<'a> {
     /// Combines the facts about a path with the locations of replicas.
     pub fn new(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Report<'a> {
         let matrix = cluster.wan.as_deref().and_then(|file| wan::read_file(file).ok());
-        let emulated = matrix.is_some();
+        let has_distances = matrix.is_some();
         Report {
             cluster,
             path,
             facts,
             distances: Distances::new(members, matrix),
-            emulated,
+            has_distances,
             promises: Vec::new(),
             in_effect: None,
         }
     }
 
-    /// Adds the verdicts on the promises that cover the path. Copies in a bucket that is new or has lost contents no
-    /// longer count as stored, but as pending.
+    /// Adds the verdicts on the promises that cover the path, and the distances that the nodes have measured. Copies in
+    /// a bucket that is new or has lost contents no longer count as stored, but as pending.
     pub async fn judged(mut self, client: &Client) -> Self {
         let nodes = status::ask(client, self.cluster, Duration::from_secs(1)).await;
         let assessment = Assessment::make(client, self.cluster, &nodes).await;
+        if !self.has_distances && cost::are_all_measured(self.cluster, &nodes) {
+            self.distances = Distances::measured(self.cluster, self.distances.members, &nodes);
+            self.has_distances = true;
+        }
 
         let Explanation {
             attr,
@@ -298,7 +302,7 @@ impl<'a> Report<'a> {
     /// A cost in words.
     pub fn shown(&self, cost: Cost) -> String {
         let plural = if cost.round_trips == 1 { "" } else { "s" };
-        match self.emulated {
+        match self.has_distances {
             true => format!("{} round trip{plural}, {:.1} ms", cost.round_trips, cost.ms),
             false => format!("{} round trip{plural}", cost.round_trips),
         }
@@ -324,7 +328,7 @@ impl<'a> Report<'a> {
                         json!({
                             "from": region, "reachable": cost.is_some(),
                             "round_trips": cost.map(|cost| cost.round_trips),
-                            "ms": cost.filter(|_| self.emulated).map(|cost| cost.ms),
+                            "ms": cost.filter(|_| self.has_distances).map(|cost| cost.ms),
                         })
                     })
                     .collect();
