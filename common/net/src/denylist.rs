@@ -62,14 +62,22 @@ pub struct Denylist(Arc<Shared>);
 struct Shared {
     denied: RwLock<Denied>,
     /// The connections of those endpoints.
-    open: Mutex<Vec<Weak<Transport>>>,
+    open: Mutex<Vec<Watched>>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    transport: Weak<Transport>,
+    /// The process that has made the connection. A forked child inherits the list, and must leave its parent's
+    /// connections alone: a thread that the child lacks may have locked them for ever.
+    pid: u32,
 }
 
 impl Denylist {
     /// Replaces the entries, and closes the connections to the peers that they refuse.
     pub fn set(&self, denied: Denied) {
         *self.0.denied.write() = denied;
-        let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
+        let open = self.connections_of(std::process::id());
         for transport in open.iter().filter(|transport| transport.close_reason().is_none()) {
             if let Err(problem) = transport
                 .peer_chain()
@@ -85,12 +93,21 @@ impl Denylist {
         }
     }
 
+    fn connections_of(&self, pid: u32) -> Vec<Arc<Transport>> {
+        let open = self.0.open.lock();
+        let own = open.iter().filter(|watched| watched.pid == pid);
+        own.filter_map(|watched| watched.transport.upgrade()).collect()
+    }
+
     /// Registers a connection, so that later changes of the list apply to it. The caller checks the connection
     /// afterwards, so that no change is missed.
     pub(crate) fn watch(&self, transport: &Arc<Transport>) {
         let mut open = self.0.open.lock();
-        open.retain(|known| known.strong_count() > 0);
-        open.push(Arc::downgrade(transport));
+        open.retain(|known| known.transport.strong_count() > 0);
+        open.push(Watched {
+            transport: Arc::downgrade(transport),
+            pid: std::process::id(),
+        });
     }
 
     /// Refuses a removed node.
