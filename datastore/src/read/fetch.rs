@@ -183,9 +183,13 @@ impl StoreInner {
     }
 
     async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
-        let is_newly_reachable = async || match blob.slice() {
+        // Decided before the first attempt, which leaves out a holder that becomes known while it runs.
+        let origin = Region(blob.id.origin);
+        let is_origin_unknown = !self.backends.has(origin);
+        let unknown_slice = self.of_unknown_source(blob);
+        let is_newly_reachable = async || match unknown_slice {
             Some(slice) if self.await_new_source(slice, deadline).await => true,
-            _ => self.await_new_region(Region(blob.id.origin), deadline).await,
+            _ => is_origin_unknown && self.await_new_region(origin, deadline).await,
         };
         let (data, region) = match self.fetch_verified(blob, None, deadline).await {
             Err(_) if is_newly_reachable().await => self.fetch_verified(blob, None, deadline).await?,
@@ -197,12 +201,9 @@ impl StoreInner {
         Ok(data)
     }
 
-    /// Waits for an unknown region, which may have just joined the cluster. True if its bucket was added during the
-    /// wait; false if it was known before, is unusable or does not appear.
+    /// Waits for a region that was unknown, and may have just joined the cluster. True if its bucket is known now; false
+    /// if that is unusable or does not appear.
     async fn await_new_region(&self, origin: Region, deadline: Instant) -> bool {
-        if self.backends.has(origin) || self.is_unusable(origin) {
-            return false;
-        }
         let until = deadline.min(Instant::now() + NEW_REGION_TIMEOUT);
         while !self.backends.has(origin) && !self.is_unusable(origin) && Instant::now() < until {
             sleep_until(Instant::now() + NEW_REGION_POLL_INTERVAL).await;

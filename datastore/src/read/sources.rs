@@ -128,14 +128,20 @@ impl StoreInner {
         }
     }
 
-    /// Waits for an unknown source, whose first import may be newer than this process's topology. True if it became
-    /// known during the wait.
+    /// The blob's slice, if this process does not know its source yet. The source's first import may be newer than this
+    /// process's topology.
+    pub(crate) fn of_unknown_source<'a>(&self, blob: &'a BlobRef) -> Option<&'a Slice> {
+        let slice = blob.slice()?;
+        if self.source(&slice.object.source).is_some() {
+            None
+        } else {
+            Some(slice)
+        }
+    }
+
+    /// Waits for a source that was unknown. True if it is known now.
     pub(crate) async fn await_new_source(&self, slice: &Slice, deadline: Instant) -> bool {
         let is_known = || self.source(&slice.object.source).is_some();
-        if is_known() {
-            return false;
-        }
-
         let until = deadline.min(Instant::now() + NEW_REGION_TIMEOUT);
         while !is_known() && Instant::now() < until {
             sleep(NEW_REGION_POLL_INTERVAL).await;

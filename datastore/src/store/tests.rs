@@ -868,3 +868,30 @@ async fn folder_put_throughput() {
 }
 
 mod model;
+
+#[tokio::test(start_paused = true)]
+async fn read_asks_a_bucket_that_was_added_while_it_asked_the_others() {
+    let (blob, data) = blob(EU.0, 1, 1000);
+    let (local, faults) = memory_bucket("us");
+    let (origin, _) = memory_bucket("eu");
+    let open = |region, bucket| {
+        BlobStore::new(
+            region,
+            [(region, bucket)],
+            None,
+            Arc::new(Direct),
+            StoreLimits::default(),
+        )
+        .unwrap()
+    };
+    open(EU, origin.clone()).put(blob.id, data.clone()).await.unwrap();
+
+    let store = open(US, local);
+    faults.always_all(Some(Fault::Delay(Duration::from_millis(200))));
+    let adding = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        store.add(EU, origin);
+    };
+    let (read, ()) = tokio::join!(store.get(&blob, 0..1000), adding);
+    assert_eq!(read.unwrap(), data);
+}

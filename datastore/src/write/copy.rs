@@ -190,7 +190,8 @@ impl StoreInner {
 
         let deadline = Instant::now() + self.limits.deadline;
         let fetch = || self.fetch_verified(blob, Some(target), deadline);
-        let (data, _holder) = match (fetch().await, blob.slice()) {
+        let unknown = self.of_unknown_source(blob);
+        let (data, _holder) = match (fetch().await, unknown) {
             // An imported blob (a *slice*) may be only in an outside bucket that this process has yet to learn of.
             (Err(_), Some(slice)) if self.await_new_source(slice, deadline).await => fetch().await?,
             (fetched, _) => fetched?,
