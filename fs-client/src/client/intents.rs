@@ -30,7 +30,7 @@ use crate::session::volume::Volume;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// A node that is applying an intent notices within this time that the intent has changed.
 const REPAIR_NOTICE: Duration = Duration::from_secs(2);
-/// Most trees that `TreeChange::nested` locates concurrently.
+/// Most trees that a `TreeChange` locates concurrently.
 const SEARCHES_AT_ONCE: usize = 256;
 
 /// Is told what a change does to the protection of trees, and says which regions are in use.
@@ -247,20 +247,36 @@ impl TreeChange<'_> {
         if old.policy.skips_volume && !new.policy.skips_volume {
             self.watcher.rejoining_volume(old);
         }
-        let changes_only = new.policy.skips_volume != old.policy.skips_volume;
+        let changes_policy = new.policy != old.policy;
 
         // The write must succeed if the tree has survival before or after it, so pass an intent that has it, if any.
         let stricter = if new.survival.is_some() { &new } else { old };
         self.record_if_possible(stricter, self.replace(&new)).await?;
 
-        // A node may still be applying the old intent, and would put back the protection that the caller removes next.
-        // So wait until it has noticed the change. `in_force` is the intent that it would be applying: the one recorded
-        // for `old.top`, or else the one for this change's top, or else the nearest above that top.
+        // A node may still be applying the old intent. It writes policies that it has read earlier, and would thus undo
+        // what the caller adds or removes next. So wait until it has noticed the change. `in_force` is the intent that it
+        // would be applying: the one recorded for `old.top`, or else the one for this change's top, or else the nearest
+        // above that top.
         let in_force = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
-        if (is_weakened || changes_only) && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
+        if (is_weakened || changes_policy) && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;
         }
         Ok(())
+    }
+
+    /// Whether no tree below the top has an intent. False if some tree cannot be located in time, because it may be one.
+    pub async fn has_no_nested(&self) -> bool {
+        let is_elsewhere = |intent: Intent| async move {
+            let finding = self.client.fs.trees().find(intent.top, &intent.path);
+            match timeout(PATIENCE, finding).await {
+                Ok(Ok(Some(found))) => !found.is_below(self.top.attr.ino),
+                Ok(Ok(None)) => true,
+                Ok(Err(_)) | Err(_) => false,
+            }
+        };
+        let all = Vec::from_iter(self.registry.intents().cloned());
+        let searches = stream::iter(all).map(is_elsewhere).buffer_unordered(SEARCHES_AT_ONCE);
+        searches.all(std::future::ready).await
     }
 
     /// The trees with an intent below the top. A tree that cannot be located in time, as when its group is down, is

@@ -289,8 +289,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     // own intent says that better, because the nodes apply it. But the volume has none, and nested intents are rewritten
     // only as the walk reaches them.
     let command = unfinished(client, progress, plan, &attr).await;
-    let is_told_by_intent = !is_volume && tree.nested().await.is_ok_and(|nested| nested.is_empty());
-    let adds_untold_copies = !change.targets().is_empty() && !is_told_by_intent;
+    let adds_copies = !change.targets().is_empty();
+    let adds_untold_copies = adds_copies && (is_volume || !tree.has_no_nested().await);
     let rejoins_volume = old.skips_volume && !new.skips_volume;
     command.record.borrow_mut().is_protecting = adds_untold_copies || rejoins_volume;
 
@@ -339,7 +339,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         sync: new.sync,
         dropped: region_names(cluster, &Vec::from_iter(dropped.regions)),
         dropped_sync: dropped.sync,
-        adds_copies: !change.targets().is_empty(),
+        adds_copies,
         others_waited_for: (sync > 0 && usize::from(sync) == buckets).then(|| buckets - 1),
     })
 }
