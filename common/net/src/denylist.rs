@@ -13,8 +13,27 @@ use crate::pki::{self, PeerName, Role};
 use crate::transport::Transport;
 use crate::trust::{CertificateInfo, Serial};
 
-/// The end of the refusal that every new machine gets until its admission has reached the node.
-pub(crate) const NOT_LISTED: &str = "the cluster's roster does not list its key";
+/// Why a peer with a valid handshake is not served.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    /// Every new machine gets this until its admission has reached the node.
+    #[error("{0}: the cluster's roster does not list its key")]
+    NotListed(PeerName),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for Refusal {
+    fn from(problem: String) -> Refusal {
+        Refusal::Other(problem)
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(problem: &str) -> Refusal {
+        Refusal::Other(problem.to_owned())
+    }
+}
 
 /// The entries of a [`Denylist`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +56,7 @@ pub struct Listed {
 }
 
 impl Listed {
-    fn check(&self, peer: &PeerName, key: &Serial, side: Side) -> Result<(), String> {
+    fn check(&self, peer: &PeerName, key: &Serial, side: Side) -> Result<(), Refusal> {
         match (self.keys.get(peer), side) {
             (Some(keys), _) if keys.contains(key) => Ok(()),
             // A tenant's machine has a secret of its own.
@@ -45,11 +64,10 @@ impl Listed {
             // This process has dialled a node whose name its list lacks. A listed node has named that node, and a
             // machine that was away must be able to get the newer list from it.
             (None, Side::Client) => Ok(()),
-            _ => Err(self
-                .refusals
-                .get(key)
-                .cloned()
-                .unwrap_or_else(|| format!("{peer}: {NOT_LISTED}"))),
+            _ => match self.refusals.get(key) {
+                Some(reason) => Err(Refusal::Other(reason.clone())),
+                None => Err(Refusal::NotListed(peer.clone())),
+            },
         }
     }
 }
@@ -79,10 +97,9 @@ impl Denylist {
         *self.0.denied.write() = denied;
         let open = self.connections_of(std::process::id());
         for transport in open.iter().filter(|transport| transport.close_reason().is_none()) {
-            if let Err(problem) = transport
-                .peer_chain()
-                .and_then(|chain| self.check(&chain, transport.side()))
-            {
+            let chain = transport.peer_chain().map_err(Refusal::from);
+            if let Err(refusal) = chain.and_then(|chain| self.check(&chain, transport.side())) {
+                let problem = refusal.to_string();
                 tracing::warn!(
                     address = %transport.remote_address(),
                     problem,
@@ -123,14 +140,14 @@ impl Denylist {
 
     /// Refuses a verified certificate chain that was revoked, is not listed, or belongs to a removed node.
     /// `side` is this process's.
-    pub(crate) fn check(&self, chain: &[CertificateDer<'_>], side: Side) -> Result<(), String> {
+    pub(crate) fn check(&self, chain: &[CertificateDer<'_>], side: Side) -> Result<(), Refusal> {
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, _) = pki::verified_name(first)?;
         // The name comes first: a name is admitted again in the same change that revokes its old certificates.
         self.check_name(&peer)?;
         let CertificateInfo { serial, .. } = CertificateInfo::of(first)?;
         if self.0.denied.read().serials.contains(&serial) {
-            return Err(format!("{peer}: the certificate {serial} was revoked"));
+            return Err(format!("{peer}: the certificate {serial} was revoked").into());
         }
 
         match &self.0.denied.read().unless_listed {

@@ -24,6 +24,7 @@ use quinn::{
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
+use crate::denylist::Refusal;
 use crate::{
     ChannelKind, Denylist, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, PublicKey, Result, Role,
     channel::ChannelLimits,
@@ -400,7 +401,9 @@ impl Endpoint {
         let transport = answer
             .map_err(|_| failed(format!("no answer within {limit:?}{tcp_failure}")))?
             .map_err(|error| failed(tls::handshake_problem(&error) + &tcp_failure))?;
-        let peer = shared.verified_peer(&transport).map_err(failed)?;
+        let peer = shared
+            .verified_peer(&transport)
+            .map_err(|refusal| failed(refusal.to_string()))?;
         if peer != *expected {
             transport.close(REFUSED, b"unexpected node identity");
             return Err(Error::Refused(format!("{address} is {peer}, not {expected}")));
@@ -479,7 +482,7 @@ impl Endpoint {
 }
 
 impl EndpointInner {
-    fn verified_peer(&self, transport: &Transport) -> std::result::Result<PeerName, String> {
+    fn verified_peer(&self, transport: &Transport) -> std::result::Result<PeerName, Refusal> {
         let chain = transport.peer_chain()?;
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
@@ -490,7 +493,7 @@ impl EndpointInner {
             .map_err(|problem| format!("{peer}: {problem}"))?;
         self.denylist.check(&chain, transport.side())?;
         if cluster != self.cluster {
-            return Err(format!("{peer} belongs to cluster {cluster:?}"));
+            return Err(format!("{peer} belongs to cluster {cluster:?}").into());
         }
         Ok(peer)
     }
@@ -506,7 +509,8 @@ impl EndpointInner {
         drop(open);
         self.denylist.watch(&transport);
         // Check again: a revocation since the first check did not find this connection in `open`.
-        if let Err(problem) = self.verified_peer(&transport) {
+        if let Err(refusal) = self.verified_peer(&transport) {
+            let problem = refusal.to_string();
             transport.close(REFUSED, problem.as_bytes());
         }
         let limits = ChannelLimits {

@@ -106,7 +106,7 @@ pub async fn accept_https(
     identity
         .denylist
         .check(chain, quinn::Side::Server)
-        .map_err(Error::Refused)?;
+        .map_err(|refusal| Error::Refused(refusal.to_string()))?;
     if !chain.first().is_some_and(|first| {
         crate::pki::verified_name(first).is_ok_and(|(peer, _)| matches!(peer.role, Role::Node | Role::Client))
     }) {

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::{BROKEN, BUSY, Connection, EndpointInner, Incoming, REFUSED, Socket};
-use crate::denylist::NOT_LISTED;
+use crate::denylist::Refusal;
 use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket};
 use crate::transport::Transport;
 use crate::{Error, Role};
@@ -134,8 +134,9 @@ async fn serve(
     let address = transport.remote_address();
     let peer = match shared.verified_peer(&transport) {
         Ok(peer) => peer,
-        Err(problem) => {
-            if problem.ends_with(NOT_LISTED) {
+        Err(refusal) => {
+            let problem = refusal.to_string();
+            if matches!(refusal, Refusal::NotListed(_)) {
                 tracing::info!(%address, problem, "peer is not admitted; that is normal for a second while it joins");
             } else {
                 tracing::warn!(%address, problem, "connection refused; check the peer's certificate");
