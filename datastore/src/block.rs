@@ -4,25 +4,23 @@
 //! with the reply to a ranged request. That table is not trusted: its checksums must combine to the blob's.
 
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cache::PAGE_BYTES;
+use crate::checksummed::{Checksummed, combine};
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef};
 
 /// The length of every block but a blob's last. Stored tables depend on it.
 pub(crate) const BLOCK_BYTES: u32 = 64 << 10;
+const BLOCK_PAGES: usize = BLOCK_BYTES as usize / PAGE_BYTES;
 /// A blob up to this length is always fetched whole: a part of it would take no less time.
 const WHOLE_BYTES_MAX: u32 = 4 * BLOCK_BYTES;
 /// The name of the user metadata. Azure allows no hyphens, and some proxies drop headers with underscores.
 pub(crate) const TABLE_ATTRIBUTE: &str = "blockcrc32c";
 /// Hexadecimal digits per checksum in that attribute.
 const DIGITS: usize = 8;
-
-/// What appending a full block does to each bit of a checksum. A CRC is linear, so the effect on a whole checksum is
-/// the XOR of the entries for its set bits. `crc32c_combine` would derive this anew for every block.
-static SHIFT: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| checksum::crc32c_combine(1 << bit, 0, BLOCK_BYTES as usize)));
 
 /// True if a blob of this length is stored with a table.
 pub(crate) fn has_blocks(len_bytes: usize) -> bool {
@@ -40,8 +38,8 @@ pub(crate) fn widen(blob: &BlobRef, range: &Range<u32>) -> Range<u32> {
 pub struct BlockTable(Arc<[u32]>);
 
 impl BlockTable {
-    pub(crate) fn of(blob: &[u8]) -> BlockTable {
-        BlockTable(blob.chunks(BLOCK_BYTES as usize).map(checksum::crc32c).collect())
+    pub(crate) fn of(blob: &Checksummed) -> BlockTable {
+        BlockTable(blob.of_chunks(BLOCK_BYTES as usize))
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -71,14 +69,9 @@ impl BlockTable {
         }
 
         // Combine the blocks' checksums into that of the whole blob. Only the last block may be short.
-        let shift = |sum: u32| {
-            (0..32)
-                .filter(|bit| sum >> bit & 1 == 1)
-                .fold(0, |shifted, bit| shifted ^ SHIFT[bit])
-        };
-        let before = full.iter().fold(0, |sum, block| shift(sum) ^ block);
+        let before = full.iter().fold(0, |sum, block| combine(sum, *block, BLOCK_PAGES));
         let whole = match blob.len_bytes % BLOCK_BYTES {
-            0 => shift(before) ^ last,
+            0 => combine(before, *last, BLOCK_PAGES),
             rest => checksum::crc32c_combine(before, *last, rest as usize),
         };
         whole == blob.crc32c
@@ -179,14 +172,17 @@ mod tests {
     #[test]
     fn table_has_its_stored_form() {
         let data = [vec![0; BLOCK_BYTES as usize], b"123456789".to_vec()].concat();
-        assert_eq!(BlockTable::of(&data).encode(), "72c0c4a4e3069283");
+        assert_eq!(
+            BlockTable::of(&bytes::Bytes::from(data).into()).encode(),
+            "72c0c4a4e3069283"
+        );
     }
 
     #[test]
     fn table_describes_only_its_own_blob() {
         for len in [1, BLOCK_BYTES, BLOCK_BYTES + 1, 5 * BLOCK_BYTES - 1, BLOB_LEN_BYTES_MAX] {
             let (blob, data) = blob(0, 1, len as usize);
-            let table = BlockTable::of(&data);
+            let table = BlockTable::of(&data.into());
             assert!(table.describes(&blob), "{len}");
             assert_eq!(BlockTable::decode(&table.encode()), Some(table.clone()));
             let sums = Vec::from(table);

@@ -35,13 +35,32 @@ impl Budget {
 
     /// Waits for this many bytes.
     pub(crate) async fn acquire(&self, bytes: u32) -> Result<OwnedSemaphorePermit, AcquireError> {
+        self.acquire_leaving(bytes, 0).await
+    }
+
+    /// Waits until this many bytes can be taken so that `left_bytes` stay free, or as many as there can be.
+    pub(crate) async fn acquire_leaving(
+        &self,
+        bytes: u32,
+        left_bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, AcquireError> {
+        let left_bytes = left_bytes.min(self.main_bytes.saturating_sub(bytes as usize));
         // A request that the reserve can never meet would take permits from it, and keep them while it waits.
         let is_short = bytes <= SHORT_BYTES_MAX && bytes as usize <= self.reserve_bytes;
         tokio::select! {
             biased;
-            permit = self.main.clone().acquire_many_owned(bytes) => permit,
+            permit = self.main.clone().acquire_many_owned(bytes + left_bytes as u32) => {
+                let mut permit = permit?;
+                drop(permit.split(left_bytes));
+                Ok(permit)
+            }
             permit = self.reserve.clone().acquire_many_owned(bytes), if is_short => permit,
         }
+    }
+
+    /// Takes this many bytes if nobody has to wait for that.
+    pub(crate) fn try_acquire(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
+        self.main.clone().try_acquire_many_owned(bytes).ok()
     }
 
     /// The bytes that a long transfer could get now.

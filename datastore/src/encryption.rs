@@ -16,7 +16,7 @@ use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Prk};
 
-use crate::{BlobId, BlobRef, Error, KeyId, Result};
+use crate::{BlobId, BlobRef, Buffer, Error, KeyId, Result};
 
 const VERSION_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
@@ -88,7 +88,7 @@ impl ContentKey {
     #[must_use]
     pub fn encrypt(&self, id: BlobId, content: &[u8]) -> Bytes {
         let (key, parts) = (self.of_blob(id), content.chunks(CONTENT_BYTES as usize));
-        let mut stored = Vec::with_capacity(content.len() + parts.len() * FRAME_BYTES.1 as usize);
+        let mut stored = Buffer::with_capacity(content.len() + parts.len() * FRAME_BYTES.1 as usize);
         for (index, part) in (0..).zip(parts) {
             // A counter would repeat itself if a virtual machine were cloned with its mount.
             let nonce: [u8; NONCE_LEN] = rand::random();
@@ -99,7 +99,7 @@ impl ContentKey {
             let tag = key.seal_in_place_separate_tag(nonce, associated(&self.version, index), &mut stored[start..]);
             stored.extend_from_slice(tag.expect("a frame is within GCM's limit").as_ref());
         }
-        stored.into()
+        stored.freeze()
     }
 
     /// The wanted content, from the bytes at [`Frames::stored`].

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::bucket::backend::{Backend, Backends};
@@ -22,6 +23,7 @@ use crate::budget::Budget;
 use crate::cache::Purpose;
 use crate::cache::memory::MemoryCache;
 use crate::cache::write_behind::WriteBehind;
+use crate::checksummed::Checksummed;
 use crate::progress::Progress;
 use crate::read::backlog::Backlog;
 use crate::read::fetch::Flights;
@@ -161,6 +163,8 @@ pub(crate) struct StoreInner {
     pub(crate) fetch_budget: Budget,
     /// Further memory, only for blobs that this process supplies to other mounts.
     pub(crate) fetch_reserve: Budget,
+    /// One permit for each byte of the fetch budget that guesses may take. They leave a quarter to readers.
+    pub(crate) guess_permits: Semaphore,
     /// The progress of the fetches that hold the budget.
     pub(crate) fetches: Progress,
     pub(crate) memory: Mutex<MemoryCache>,
@@ -212,6 +216,7 @@ impl BlobStore {
             .max(limits.blob_len_bytes_max as usize)
             .min(u32::MAX as usize);
         let fetch_reserve = (fetch_budget / 4).max(limits.blob_len_bytes_max as usize);
+        let guess_bytes = (fetch_budget / 4 * 3).max(limits.blob_len_bytes_max as usize);
         Ok(BlobStore {
             shared: Arc::new(StoreInner {
                 offers: Offers::default(),
@@ -232,6 +237,7 @@ impl BlobStore {
                 backlog: Mutex::default(),
                 fetch_budget: Budget::new(fetch_budget),
                 fetch_reserve: Budget::new(fetch_reserve),
+                guess_permits: Semaphore::new(guess_bytes),
                 fetches: Progress::default(),
                 block_flights: Mutex::default(),
                 write_behind: WriteBehind::new(fetch_budget / 2),
@@ -311,34 +317,44 @@ impl BlobStore {
     /// Puts a blob into the local region's bucket; it is durable when this returns its checksum. Putting the same blob
     /// again is fine, putting another one under a name that is taken is [`Error::Conflict`].
     pub async fn put(&self, id: BlobId, data: Bytes) -> Result<u32> {
-        let blob = self.describe(id, &data)?;
-        self.put_described(&blob, data, true).await?;
+        let data = Checksummed::from(data);
+        let blob = self.describe_checksummed(id, &data)?;
+        self.put_described(&blob, &data, true).await?;
+        self.shared.await_stored(&blob).await;
         Ok(blob.crc32c)
     }
 
     /// The reference of a blob that is yet to be put; fails when it is too long.
-    pub fn describe(&self, id: BlobId, data: &[u8]) -> Result<BlobRef> {
+    pub fn describe(&self, id: BlobId, data: &Bytes) -> Result<BlobRef> {
+        self.describe_checksummed(id, &data.clone().into())
+    }
+
+    pub(crate) fn describe_checksummed(&self, id: BlobId, data: &Checksummed) -> Result<BlobRef> {
         let len_bytes_max = self.shared.limits.blob_len_bytes_max;
-        let too_long = || Error::TooLong {
-            id,
-            len_bytes: data.len() as u64,
-            len_bytes_max,
-        };
-        BlobRef::of(id, data)
-            .filter(|blob| blob.len_bytes <= len_bytes_max)
-            .ok_or_else(too_long)
+        match u32::try_from(data.len()) {
+            Ok(len_bytes) if len_bytes <= len_bytes_max => Ok(BlobRef::new(id, len_bytes, data.crc32c())),
+            _ => Err(Error::TooLong {
+                id,
+                len_bytes: data.len() as u64,
+                len_bytes_max,
+            }),
+        }
     }
 
     /// Puts a blob into the local region's bucket, or through the relay. With `is_cached`, also caches it meanwhile.
-    pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes, is_cached: bool) -> Result<()> {
+    pub(crate) async fn put_described(&self, blob: &BlobRef, data: &Checksummed, is_cached: bool) -> Result<()> {
+        let put = Box::pin(self.put_at_origin(blob, data));
+        if is_cached {
+            self.shared.cache_during(blob, data, put).await
+        } else {
+            put.await
+        }
+    }
+
+    async fn put_at_origin(&self, blob: &BlobRef, data: &Checksummed) -> Result<()> {
         let shared = &self.shared;
-        let cache = async {
-            if is_cached {
-                shared.cache_written(blob, &data).await;
-            }
-        };
         if let Some(relay) = shared.relay() {
-            return tokio::join!(shared.repeat_relayed(blob, || relay.put(blob, data.clone())), cache).0;
+            return shared.repeat_relayed(blob, || relay.put(blob, data.bytes())).await;
         }
         let outage = || {
             shared
@@ -357,8 +373,7 @@ impl BlobStore {
                 Failure::new(FailureKind::Transient, reason),
             ));
         }
-        let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cache);
-        put
+        shared.put(&backend, blob, data, false).await
     }
 
     /// A verified range of a blob. Unless that is cached, fetches the whole blob.
@@ -453,7 +468,7 @@ impl StoreInner {
     /// successes of other puts to the bucket, which compete for the same bandwidth.
     ///
     /// `is_copy`: the metadata refer to the blob already, so another object of its name is wrong and is replaced.
-    pub(crate) async fn put(&self, backend: &Backend, blob: &BlobRef, data: Bytes, is_copy: bool) -> Result<()> {
+    pub(crate) async fn put(&self, backend: &Backend, blob: &BlobRef, data: &Checksummed, is_copy: bool) -> Result<()> {
         let started = Instant::now();
         let path = Path::from(blob.id.object_path());
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
@@ -489,7 +504,7 @@ impl StoreInner {
             let deadline = until();
             let attempt = match turn {
                 Some(_) => {
-                    let put = self.put_once(backend, &path, blob, &data, &mut state);
+                    let put = self.put_once(backend, &path, blob, data, &mut state);
                     // The zero is the number of bytes to read.
                     progress.record(backend.request(deadline, 0, put)).await
                 }
@@ -569,7 +584,7 @@ impl StoreInner {
         backend: &'a Backend,
         path: &'a Path,
         blob: &'a BlobRef,
-        data: &'a Bytes,
+        data: &'a Checksummed,
         state: &'a mut PutState,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {

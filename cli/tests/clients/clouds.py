@@ -43,7 +43,7 @@ def encoded(number, length, order):
 
 
 CHECKSUMS = {
-    "x-amz-checksum-crc64nvme": lambda body: encoded(CRC64.calc(body), 8, "big"),
+    "x-amz-checksum-crc32c": lambda body: encoded(CRC32C.calc(body), 4, "big"),
     "x-amz-content-sha256": lambda body: hashlib.sha256(body).hexdigest(),
     "x-ms-content-crc64": lambda body: encoded(CRC64.calc(body), 8, "little"),
     "x-goog-hash": lambda body: "crc32c=" + encoded(CRC32C.calc(body), 4, "big"),

@@ -137,7 +137,7 @@ def test_s3_server_that_ignores_the_crc_gets_sha256(cluster, clouds, monkeypatch
         "fault",
         lambda one: (
             (200, {"etag": "1"}, b"")
-            if set(one.body) == {ord("?")} and "x-amz-checksum-crc64nvme" in one.headers
+            if set(one.body) == {ord("?")} and "x-amz-checksum-crc32c" in one.headers
             else None
         ),
     )

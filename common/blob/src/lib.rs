@@ -5,12 +5,14 @@
 
 mod descriptor;
 mod encoding;
+mod guesses;
 mod id;
 mod label;
 mod slice;
 mod tag;
 
 pub use descriptor::{BlobKind, BlobRef, CONTENT_BYTES_MAX, FRAME_BYTES};
+pub use guesses::blobs_paid_by;
 pub use id::{BlobId, InvalidBlobName};
 pub use label::Label;
 pub use slice::{Slice, SourceObject, TRAILER_BYTES, trailer};

@@ -239,10 +239,8 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
     }
 
-    if endpoint.is_none_or(|endpoint| is_of(&endpoint, &OF_AMAZON)) && !has_checksum {
-        // Buckets with Object Lock require a checksum, and SHA-256 is computed anyway.
-        builder = builder.with_checksum_algorithm(Checksum::SHA256);
-    }
+    // Buckets with Object Lock require a checksum.
+    let needs_checksum = endpoint.is_none_or(|endpoint| is_of(&endpoint, &OF_AMAZON)) && !has_checksum;
     // If no region is configured, the first response reports it.
     let configured = config
         .region
@@ -275,19 +273,22 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let endpoint = builder.get_config_value(&S3Key::S3Endpoint);
     cloud.check_url(&endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")))?;
 
+    let by_crc = builder.clone().with_unsigned_payload(true);
+    if needs_checksum {
+        // SHA-256 is computed anyway, for the signature.
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     let store = cloud.built(builder.clone().build())?;
     credentials.set(store.credentials());
 
-    // The variants of the client share the first one's credentials and connections.
-    let builder = builder
-        .with_credentials(Arc::clone(store.credentials()))
-        .with_http_connector(connector.reusing());
-    // `single` deletes one object per request. `by_crc` puts with a CRC in place of the much slower SHA-256.
-    let variant = |builder: AmazonS3Builder| Ok(Arc::new(cloud.built(builder.build())?) as Arc<dyn ObjectStore>);
-    let by_crc = builder
-        .clone()
-        .with_unsigned_payload(true)
-        .with_checksum_algorithm(Checksum::CRC64NVME);
+    // The variants of the client share the first one's credentials and connections. `single` deletes one object per
+    // request. `by_crc` puts without the slow SHA-256, and the transport adds a CRC.
+    let variant = |builder: AmazonS3Builder| {
+        let sharing = builder
+            .with_credentials(Arc::clone(store.credentials()))
+            .with_http_connector(connector.reusing());
+        Ok(Arc::new(cloud.built(sharing.build())?) as Arc<dyn ObjectStore>)
+    };
     Ok(Clients {
         single: Some(variant(builder.with_disable_bulk_delete(true))?),
         by_crc: (!has_checksum).then(|| variant(by_crc)).transpose()?,

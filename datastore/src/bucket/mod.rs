@@ -491,7 +491,7 @@ impl Bucket {
                     return Ok(());
                 }
             };
-            let marked = timeout(CHECK_STEP_TIMEOUT, self.put_new(&Path::from(STAMP), stamp.into())).await;
+            let marked = timeout(CHECK_STEP_TIMEOUT, self.put_new(&Path::from(STAMP), Bytes::from(stamp))).await;
             match marked.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) {
                 Ok(()) => {
                     tracing::info!(bucket, %owner, "wrote the bucket's owner stamp");

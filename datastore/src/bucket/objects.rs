@@ -19,9 +19,10 @@ use tokio::time::{Instant, timeout};
 use super::buffers::Buffer;
 use super::failure::{Failure, FailureKind, is_not_implemented, is_range_ignored, may_be_checksum_mismatch};
 use super::following::VerifyByCrc;
-use super::transport::DamageInTransit;
+use super::transport::{BodyCrc32c, DamageInTransit};
 use super::{Bucket, CHECK_STEP_TIMEOUT, Capabilities};
 use crate::block::{TABLE_ATTRIBUTE, has_blocks};
+use crate::checksummed::Checksummed;
 use crate::progress::{self, Meter, Progress};
 use crate::{BlobRef, BlockTable};
 
@@ -47,10 +48,11 @@ impl Bucket {
     }
 
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
-    pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
+    pub(crate) async fn put_new(&self, path: &Path, data: impl Into<Checksummed>) -> Result<(), Failure> {
+        let data = data.into();
         if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
             let options = self.put_options(PutMode::Create, &data);
-            let put = || self.store.put_opts(path, data.clone().into(), options.clone());
+            let put = || self.store.put_opts(path, data.bytes().into(), options.clone());
             let put = match self.folder {
                 Some(_) => put().await,
                 None => {
@@ -79,16 +81,18 @@ impl Bucket {
     }
 
     /// Puts an object over whatever is there.
-    pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
+    pub(crate) async fn put_over(&self, path: &Path, data: impl Into<Checksummed>) -> Result<(), Failure> {
+        let data = data.into();
         let options = self.put_options(PutMode::Overwrite, &data);
-        let put = self.store.put_opts(path, data.into(), options);
+        let put = self.store.put_opts(path, data.bytes().into(), options);
         let put = self.transfers().record(put).await.map_err(Failure::of_put)?;
         self.note_version(&put);
         Ok(())
     }
 
-    fn put_options(&self, mode: PutMode, data: &[u8]) -> PutOptions {
+    fn put_options(&self, mode: PutMode, data: &Checksummed) -> PutOptions {
         let mut options = PutOptions::from(mode);
+        options.extensions.insert(BodyCrc32c(data.crc32c()));
         if has_blocks(data.len()) {
             options.attributes.insert(
                 Attribute::Metadata(TABLE_ATTRIBUTE.into()),
@@ -321,7 +325,7 @@ impl Bucket {
             if piece.len() as u64 == len_bytes {
                 return Ok(piece);
             }
-            if whole.len() == 0 {
+            if whole.is_empty() {
                 whole = Buffer::with_capacity(usize::try_from(len_bytes).unwrap_or(0));
             }
             whole.extend_from_slice(&piece);

@@ -504,6 +504,7 @@ async fn transfers_on_a_slow_line() -> bool {
     let blobs = [blob(0, 1, 4 << 20), blob(0, 2, 100_000)];
     let config = UploaderConfig {
         buffer_bytes_max: 0,
+        unsubmitted_bytes: None,
         parallel_max: 2,
         submit_deadline: Duration::from_secs(4),
     };

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 
 use super::amendment::{self, ResponseHeaders};
 use super::clouds::Contents;
+use super::following::VerifyByCrc;
 use super::throttle::Throttle;
 use super::{description, http_client, odd_keys};
 use crate::workers;
@@ -49,6 +50,10 @@ impl RegionHint {
 /// Marks a request whose body is replaced after it was signed, to see whether the server notices.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DamageInTransit;
+
+/// The CRC32C of a request's body, where the sender knows it already.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BodyCrc32c(pub(super) u32);
 
 /// The credentials of a client, known once it is built. Weak, because they use this transport to fetch tokens.
 #[derive(Debug)]
@@ -239,7 +244,8 @@ impl Transport {
         is_download && (is_r2 || matches!(self.protocol, Protocol::Google))
     }
 
-    /// Google and Azure verify an upload only against a checksum that it brings. True if one was added.
+    /// A server verifies an upload only against a checksum that it brings, unless that is in S3's signature. True if one
+    /// was added.
     async fn add_checksum(&self, request: &mut HttpRequest) -> Result<bool, HttpError> {
         let is_block_list = request
             .uri()
@@ -249,14 +255,9 @@ impl Transport {
             return Ok(false);
         }
         let (name, value) = match self.protocol {
+            Protocol::S3 { .. } if is_verified_by_crc(request) => ("x-amz-checksum-crc32c", crc32c_of(request).await?),
             Protocol::S3 { .. } => return Ok(false),
-            Protocol::Google => {
-                let crc = crc_of(request, CrcAlgorithm::Crc32Iscsi).await? as u32;
-                (
-                    "x-goog-hash",
-                    format!("crc32c={}", BASE64_STANDARD.encode(crc.to_be_bytes())),
-                )
-            }
+            Protocol::Google => ("x-goog-hash", format!("crc32c={}", crc32c_of(request).await?)),
             Protocol::Azure { .. } if self.needs_md5.load(Ordering::Relaxed) => {
                 let digest = pieces_of(request).await?.iter().fold(Md5::new(), Md5::chain_update);
                 ("content-md5", BASE64_STANDARD.encode(digest.finalize()))
@@ -293,6 +294,7 @@ impl Transport {
                 let credential = credentials.get().await?;
                 request.headers_mut().remove(AUTHORIZATION);
                 AwsAuthorizer::new(&credential, "s3", region)
+                    .with_sign_payload(!is_verified_by_crc(request))
                     .try_authorize(request, None)
                     .map_err(failure)
             }
@@ -306,6 +308,19 @@ impl Transport {
             _ => Ok(()),
         }
     }
+}
+
+fn is_verified_by_crc(request: &HttpRequest) -> bool {
+    request.extensions().get::<VerifyByCrc>().is_some()
+}
+
+/// In Base64, as headers have it.
+async fn crc32c_of(request: &HttpRequest) -> Result<String, HttpError> {
+    let crc = match request.extensions().get() {
+        Some(BodyCrc32c(crc)) => *crc,
+        None => crc_of(request, CrcAlgorithm::Crc32Iscsi).await? as u32,
+    };
+    Ok(BASE64_STANDARD.encode(crc.to_be_bytes()))
 }
 
 async fn pieces_of(request: &HttpRequest) -> Result<Vec<Bytes>, HttpError> {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use rustix::io::{Errno, ReadWriteFlags, preadv, preadv2};
 
+use crate::checksummed::Checksummed;
+
 /// The kernel reads whole pages anyway.
 const CHUNK_BYTES_MIN: u64 = 4096;
 /// Chunks of a full cache, at four bytes of memory each. A larger cache has larger chunks.
@@ -46,9 +48,9 @@ pub(super) struct Checksums {
 
 impl Checksums {
     /// `blob` must have been verified as a whole.
-    pub(super) fn of(blob: &[u8], chunk_bytes: usize) -> Checksums {
+    pub(super) fn of(blob: &Checksummed, chunk_bytes: usize) -> Checksums {
         Checksums {
-            sums: blob.chunks(chunk_bytes).map(checksum::crc32c).collect(),
+            sums: blob.of_chunks(chunk_bytes),
             chunk_bytes,
             blob_bytes: blob.len(),
         }

@@ -44,15 +44,15 @@ fn has_last_page(file: &File, blob: &BlobRef) -> bool {
 fn read_verified(file: &File, blob: &BlobRef) -> io::Result<Bytes> {
     let len = blob.len_bytes as usize;
     let mut buffer = Buffer::of_len(len);
-    let whole_pages = &mut buffer.as_mut()[..len / PAGE_BYTES * PAGE_BYTES];
+    let whole_pages = &mut buffer[..len / PAGE_BYTES * PAGE_BYTES];
 
     // Errors are ignored here, because not every file system has direct reads. The ordinary read below fetches all that
     // is missing, and meets any error of the disk again.
     let done = fcntl_setfl(file, OFlags::DIRECT).map_or(0, |()| file.read_at(whole_pages, 0).unwrap_or(0));
     fcntl_setfl(file, OFlags::empty())?;
-    file.read_exact_at(&mut buffer.as_mut()[done..], done as u64)?;
+    file.read_exact_at(&mut buffer[done..], done as u64)?;
 
-    match blob.matches(buffer.as_ref()) {
+    match blob.matches(&buffer) {
         true => Ok(buffer.freeze()),
         false => Err(io::Error::new(
             ErrorKind::InvalidData,

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_setfl, flock};
 use rustix::io::Errno;
 
-use super::PAGE_BYTES;
+use super::{DIRECT_BYTES_MIN, PAGE_BYTES};
 use crate::{BlobRef, Part};
 
 /// Held locked while the cache is open.
@@ -19,8 +19,6 @@ pub(super) const LOCK: &str = "lock";
 pub(super) const TEMPORARY: &str = ".globalfs-unfinished";
 /// Blobs are file contents, regardless of those files' permissions.
 const OWNER_ONLY: u32 = 0o700;
-/// Each direct write is one request to the disk, where the kernel would merge short ones.
-const DIRECT_BYTES_MIN: usize = 1 << 20;
 
 /// The cache's directory, by path.
 #[derive(Debug)]

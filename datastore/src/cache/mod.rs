@@ -39,6 +39,7 @@ use self::checksums::{Checksums, Source};
 use self::directory::{Directory, LockFile};
 use self::policy::{Policy, Queue};
 use crate::block::{BLOCK_BYTES, PartId, has_blocks};
+use crate::checksummed::Checksummed;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.
@@ -58,6 +59,9 @@ const ALIGNMENT: usize = 64;
 
 /// Data at such an address can be written to the disk without a copy.
 pub(crate) const PAGE_BYTES: usize = 4096;
+/// Shorter parts always go through the kernel's pages. Each direct write is one request to the disk, where the kernel
+/// would merge short ones.
+pub(crate) const DIRECT_BYTES_MIN: usize = 1 << 20;
 
 /// When a part's file will be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,8 +70,17 @@ pub(crate) enum Purpose {
     Soon,
     /// By a later one: the present reader has the bytes in memory, and the kernel would hold them twice.
     Later,
+    /// Possibly never, so neither this process nor the kernel is to keep the bytes in memory.
+    Perhaps,
     /// At some time: a user has asked to warm up the cache. The part takes precedence over all older ones.
     Warmup,
+}
+
+impl Purpose {
+    /// Whether the file is to bypass the kernel's pages, which cost more processor time than all else of a transfer.
+    pub(crate) fn is_written_directly(self) -> bool {
+        matches!(self, Purpose::Later | Purpose::Perhaps)
+    }
 }
 
 /// Size of a cache.
@@ -179,8 +192,13 @@ impl Cache {
         lock.acquire().map_err(cannot(&config, "lock it"))?;
         directory.clean().map_err(cannot(&config, "clean it"))?;
         if config.takes_half_of_disk {
-            let disk = Disk::of(&config.folder).map_err(cannot(&config, "measure its disk"))?;
-            config.bytes_max = config.bytes_max.min(disk.default_cache_bytes());
+            // A file system without a size, such as ramfs, could take all memory. It needs a configured one.
+            let half = Disk::of(&config.folder).map_or(0, Disk::default_cache_bytes);
+            if half == 0 {
+                let folder = config.folder.display();
+                tracing::warn!(%folder, "nothing is cached on a file system without a size; set cache_size=");
+            }
+            config.bytes_max = config.bytes_max.min(half);
         }
 
         let bytes_max = config.bytes_max;
@@ -240,7 +258,7 @@ impl Cache {
     }
 
     /// The checksums of a blob that has been verified as a whole.
-    fn checksums_of(&self, blob: &[u8]) -> Checksums {
+    fn checksums_of(&self, blob: &Checksummed) -> Checksums {
         let cached_bytes = self.shared.index.lock().status.bytes;
         Checksums::of(blob, checksums::chunk_bytes_at(cached_bytes, self.shared.chunk_bytes))
     }
@@ -269,10 +287,10 @@ impl Cache {
 
     /// Keeps a blob or block. `data` must be right: its checksum was compared, or computed from it.
     pub fn insert(&self, part: impl Into<Part>, data: &[u8]) -> Result<()> {
-        self.insert_for(&part.into(), data, Purpose::Soon)
+        self.insert_for(&part.into(), &Bytes::copy_from_slice(data).into(), Purpose::Soon)
     }
 
-    fn insert_for(&self, part: &Part, data: &[u8], purpose: Purpose) -> Result<()> {
+    fn insert_for(&self, part: &Part, data: &Checksummed, purpose: Purpose) -> Result<()> {
         debug_assert_eq!(data.len() as u64, u64::from(part.len_bytes()));
         let config = &self.shared.config;
         self.follow_disk();
@@ -300,7 +318,7 @@ impl Cache {
 
     /// Reserves room in the index, writes the file without holding the index's lock, and then adds the entry. Also
     /// returns `Ok` if the part is cached already, is too large, or is refused by the eviction policy.
-    fn insert_once(&self, part: &Part, data: &[u8], purpose: Purpose) -> io::Result<()> {
+    fn insert_once(&self, part: &Part, data: &Checksummed, purpose: Purpose) -> io::Result<()> {
         let config = &self.shared.config;
         let len = u64::from(footprint(part, config.block_bytes));
         let queue = self.with_index(|index, victims| {
@@ -332,7 +350,7 @@ impl Cache {
         });
         let Some(queue) = queue else { return Ok(()) };
 
-        let file = self.shared.directory.write(part, data, purpose == Purpose::Later);
+        let file = self.shared.directory.write(part, data, purpose.is_written_directly());
         let file = file.inspect_err(|_| self.shared.index.lock().status.bytes -= len)?;
         let checksums = Some(self.checksums_of(data));
         self.with_index(|index, victims| {
@@ -519,7 +537,8 @@ impl Cache {
     fn verify_whole(&self, file: &File, part: &Part) -> io::Result<Checksums> {
         let mut whole = vec![0; part.len_bytes() as usize];
         file.read_exact_at(&mut whole, 0)?;
-        if !part.blob().matches(&whole) {
+        let whole = Checksummed::from(Bytes::from(whole));
+        if !whole.are_of(&part.blob()) {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,
                 "the cached blob has a wrong checksum",

@@ -139,10 +139,7 @@ impl BlobStore {
     /// As [`BlobStore::warm`], always on the local disk cache.
     pub async fn warm_here(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
         let cache = self.cache().ok_or("there is neither a disk cache nor a cache node")?;
-        let under_way = self.shared.flights.lock().get(blob).cloned();
-        if let Some(flight) = under_way {
-            flight.wait_until_stored().await;
-        }
+        self.shared.await_stored(blob).await;
 
         let checked = cache.clone();
         let wanted = blob.clone();
@@ -159,7 +156,7 @@ impl BlobStore {
 
                 // The fetch does not write a blob to the disk if it has come from memory, or from another cache node.
                 if !cache.contains(blob) {
-                    self.shared.cache_blob(blob, &data, Purpose::Warmup).await;
+                    self.shared.cache_blob(blob, &data.into(), Purpose::Warmup).await;
                 }
                 Ok(cache.contains(blob))
             }

@@ -488,13 +488,14 @@ enum Health {
 fn direct_write_keeps_every_byte_at_any_address_and_length() {
     let folder = tempfile::tempdir().unwrap();
     let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
-    let mut buffer = vec![0; 3 << 20];
-    let page = buffer.as_ptr().align_offset(PAGE_BYTES);
-    for (number, start, len) in [(1, page, 2 << 20), (2, page, (2 << 20) + 77), (3, page + 1, 2 << 20)] {
+    for (number, misalignment, len) in [(1, 0, 2 << 20), (2, 0, (2 << 20) + 77), (3, 1, 2 << 20)] {
         let (blob, data) = crate::testing::blob(0, number, len);
+        let mut buffer = vec![0; 3 << 20];
+        let start = buffer.as_ptr().align_offset(PAGE_BYTES) + misalignment;
         buffer[start..][..len].copy_from_slice(&data);
+        let placed = Bytes::from(buffer).slice(start..start + len);
         cache
-            .insert_for(&(&blob).into(), &buffer[start..][..len], Purpose::Later)
+            .insert_for(&(&blob).into(), &placed.into(), Purpose::Later)
             .unwrap();
         assert!(cache.read(&blob, 3..blob.len_bytes).unwrap() == data[3..]);
     }

@@ -1,29 +1,41 @@
 //! A queue of blobs to prefetch into the disk cache.
 //!
-//! A program that reads a data set in random order, as in a shuffled training epoch, makes thousands of blobs worth
-//! prefetching within its first second. That is far more than memory or the limit on requests to the bucket allow at
-//! once, and a prefetch that was refused then would never be repeated.
+//! A program that reads a data set or a large file in random order, as in a shuffled training epoch, makes thousands of
+//! blobs worth prefetching within its first second. That is far more than memory or the limit on requests to the bucket
+//! allow at once, and a prefetch that was refused then would never be repeated.
 //!
 //! So speculative prefetches (*guesses*) wait in this queue if they are [free](BlobStore::is_free), which means that
 //! they come from within the region and the cache has room. A few tasks, the *loaders*, move them to the disk cache.
 //! The queue is dropped when nothing is read any more, or when unread bytes fill half of the cache.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::cache::{DIRECT_BYTES_MIN, Purpose};
 use crate::{BlobRef, BlobStore};
 
-/// At most this many blobs are queued, at about 40 bytes each. Further ones are ignored.
+/// At most this many blobs are queued, at about 60 bytes each. Further ones are ignored.
 const BLOBS_MAX: usize = 65_536;
 /// The program is taken to have ended after this long without a read or a new guess.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
+/// Says whether a queued blob is still of use, for example because its file is open.
+pub type IsWanted = Arc<dyn Fn() -> bool + Send + Sync>;
+
+struct Guess {
+    blob: BlobRef,
+    is_wanted: Option<IsWanted>,
+}
+
+/// Each queue has the oldest guess first.
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// The oldest first.
-    blobs: VecDeque<BlobRef>,
+    /// These come first, so that one program's large file does not hold up another's many small ones.
+    short: VecDeque<Guess>,
+    long: VecDeque<Guess>,
     last_queued_at: Option<Instant>,
     /// The number of running loaders. There is at least one while a blob is queued.
     loaders: usize,
@@ -31,21 +43,38 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(super) fn clear(&mut self) {
-        self.blobs = VecDeque::new();
+        self.short = VecDeque::new();
+        self.long = VecDeque::new();
+    }
+
+    fn pop(&mut self) -> Option<Guess> {
+        self.short.pop_front().or_else(|| self.long.pop_front())
     }
 }
 
+fn is_short(blob: &BlobRef) -> bool {
+    (blob.len_bytes as usize) < DIRECT_BYTES_MIN
+}
+
 impl BlobStore {
-    /// [Loads](BlobStore::load) a blob after those that were queued before it.
-    pub fn load_later(&self, blob: &BlobRef) {
+    /// [Loads](BlobStore::load) a blob after those that were queued before it, unless it is no longer wanted by then.
+    pub fn load_later(&self, blob: &BlobRef, is_wanted: Option<IsWanted>) {
         // Too few loaders to make the store count as busy, which would stop the read-ahead of sequential readers.
         let loaders_max = (self.shared.limits.requests_max * 5 / 8).max(1);
 
         let mut backlog = self.shared.backlog.lock();
-        if backlog.blobs.len() >= BLOBS_MAX {
+        if backlog.short.len() + backlog.long.len() >= BLOBS_MAX {
             return;
         }
-        backlog.blobs.push_back(blob.clone());
+        let guess = Guess {
+            blob: blob.clone(),
+            is_wanted,
+        };
+        if is_short(blob) {
+            backlog.short.push_back(guess);
+        } else {
+            backlog.long.push_back(guess);
+        }
         backlog.last_queued_at = Some(Instant::now());
         if backlog.loaders >= loaders_max {
             return;
@@ -57,15 +86,21 @@ impl BlobStore {
     }
 
     async fn load_backlog(self) {
-        while let Some(blob) = self.next_of_backlog() {
-            self.load(&blob).await;
+        while let Some(Guess { blob, is_wanted }) = self.next_of_backlog() {
+            // A few long blobs would fill the memory that sequential readers need.
+            let purpose = if is_short(&blob) {
+                Purpose::Later
+            } else {
+                Purpose::Perhaps
+            };
+            self.load_for(&blob, purpose, is_wanted).await;
             // A long run of cached blobs would never yield.
             tokio::task::coop::consume_budget().await;
         }
     }
 
     /// Takes the next blob to load. A loader that gets `None` is no longer counted, and must end.
-    fn next_of_backlog(&self) -> Option<BlobRef> {
+    fn next_of_backlog(&self) -> Option<Guess> {
         let last_read_at = self.shared.usage.lock().last_read_at;
         let unread_bytes = self.shared.usage.lock().recent_unread_bytes();
 
@@ -77,7 +112,7 @@ impl BlobStore {
             backlog.clear();
         }
 
-        let next = backlog.blobs.pop_front();
+        let next = backlog.pop();
         backlog.loaders -= usize::from(next.is_none());
         next
     }
@@ -86,8 +121,6 @@ impl BlobStore {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-
-    use std::sync::Arc;
 
     use super::*;
     use crate::faulty::{Fault, Operation, memory_bucket};
@@ -118,7 +151,7 @@ mod tests {
         });
         let store = BlobStore::new(Region(0), buckets, Some(cache.unwrap()), Arc::new(Direct), limits).unwrap();
         for (blob, _) in &blobs {
-            store.load_later(blob);
+            store.load_later(blob, None);
         }
         while store.shared.backlog.lock().loaders > 0 {
             tokio::time::sleep(delay).await;

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 
 use crate::block::has_blocks;
 use crate::cache::{Cache, Purpose};
+use crate::checksummed::Checksummed;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, Part};
 
@@ -79,7 +80,7 @@ impl StoreInner {
     }
 
     /// The disk cache, unless it hangs.
-    pub(super) fn disk(&self) -> Option<&Cache> {
+    pub(crate) fn disk(&self) -> Option<&Cache> {
         self.cache.as_ref().filter(|cache| !cache.is_stalled())
     }
 
@@ -108,7 +109,7 @@ impl StoreInner {
     }
 
     /// Caches a verified blob.
-    pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Bytes, purpose: Purpose) {
+    pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Checksummed, purpose: Purpose) {
         self.cache_parts(vec![(blob.into(), data.clone())], purpose).await;
     }
 
@@ -126,20 +127,8 @@ impl StoreInner {
         }
     }
 
-    /// Caches a blob that this process has written, if its limits say so.
-    pub(crate) async fn cache_written(&self, blob: &BlobRef, data: &Bytes) {
-        if !self.limits.cache_writes {
-            return;
-        }
-        if blob.len_bytes < self.limits.disk_write_bytes_min {
-            // No reader is waiting for the blob, so it is among the first to be evicted.
-            return self.keep_in_memory(blob.into(), data.clone(), false);
-        }
-        self.cache_blob(blob, data, Purpose::Soon).await;
-    }
-
     /// Caches verified parts on disk, or failing that in memory.
-    pub(crate) fn cache_parts(&self, mut parts: Vec<(Part, Bytes)>, purpose: Purpose) -> BoxFuture<'_, ()> {
+    pub(crate) fn cache_parts(&self, mut parts: Vec<(Part, Checksummed)>, purpose: Purpose) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(cache) = self.disk() {
                 parts = self.write_behind.write(cache, parts, purpose).await;
@@ -149,7 +138,7 @@ impl StoreInner {
                 let data = if part.block.is_some() {
                     Bytes::copy_from_slice(&data)
                 } else {
-                    data
+                    data.bytes()
                 };
                 self.keep_in_memory(part, data, false);
             }

@@ -26,6 +26,7 @@ use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::Purpose;
+use crate::checksummed::Checksummed;
 use crate::progress::{Progress, timeout_at};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, BucketAttempt, BucketStatus, Error, ErrorClass, Region, Result, SharedData, workers};
@@ -42,6 +43,8 @@ pub(crate) struct Flight {
     /// Resolves when the fetch's task has ended, which is after the write to the disk cache.
     stored: SharedFuture<oneshot::Receiver<()>>,
     progress: Progress,
+    /// The blob leaves memory as soon as it is on the disk.
+    is_passing: bool,
 }
 
 impl Flight {
@@ -76,7 +79,44 @@ impl StoreInner {
         } else {
             0
         };
-        unread + self.bytes_in_flight() + self.preloading_bytes() + bytes <= self.limits.memory_bytes_max + borrowed
+        unread + self.arriving_bytes() + self.preloading_bytes() + bytes <= self.limits.memory_bytes_max + borrowed
+    }
+
+    /// The length of the blobs that are on their way into the memory cache.
+    fn arriving_bytes(&self) -> usize {
+        let flights = self.flights.lock();
+        let arriving = flights.iter().filter(|(_, flight)| !flight.is_passing);
+        arriving.map(|(blob, _)| blob.len_bytes as usize).sum()
+    }
+
+    /// Lets readers have a blob's bytes as if they had been fetched, until the guard is dropped. `None` if the blob is
+    /// being fetched.
+    pub(crate) fn land(self: &Arc<StoreInner>, blob: &BlobRef, data: Bytes) -> Option<FlightGuard> {
+        let mut flights = self.flights.lock();
+        if flights.contains_key(blob) {
+            return None;
+        }
+        let (storing, stored) = oneshot::channel();
+        let flight = Flight {
+            landed: std::future::ready(Ok(data)).boxed().shared(),
+            stored: stored.shared(),
+            progress: Progress::default(),
+            is_passing: true,
+        };
+        flights.insert(blob.clone(), flight);
+        Some(FlightGuard {
+            shared: Arc::clone(self),
+            blob: blob.clone(),
+            _storing: storing,
+        })
+    }
+
+    /// Waits until a blob that is on its way into the disk cache has got there, or has failed to.
+    pub(crate) async fn await_stored(&self, blob: &BlobRef) {
+        let under_way = self.flights.lock().get(blob).cloned();
+        if let Some(flight) = under_way {
+            flight.wait_until_stored().await;
+        }
     }
 
     /// The length of the blobs that are being fetched or wait for their turn.
@@ -100,6 +140,7 @@ impl StoreInner {
                 landed: landed.boxed().shared(),
                 stored: stored.shared(),
                 progress: Progress::default(),
+                is_passing: purpose == Purpose::Perhaps,
             };
             flights.insert(blob.clone(), flight.clone());
             flight
@@ -117,16 +158,16 @@ impl StoreInner {
             let guard = guard;
             let (data, _budget) = match progress.record(shared.fetch_budgeted(&guard.blob, &progress)).await {
                 Ok((data, Some(budget))) => (data, budget),
-                other => return drop(sender.send(other.map(|(data, _)| data))),
+                other => return drop(sender.send(other.map(|(data, _)| data.bytes()))),
             };
 
             // Other processes' requests are answered from the kernel's pages of the cached file.
-            let is_needed_soon = purpose == Purpose::Later && shared.has_other_readers(&guard.blob);
+            let is_needed_soon = purpose.is_written_directly() && shared.has_other_readers(&guard.blob);
             let purpose = if is_needed_soon { Purpose::Soon } else { purpose };
             if purpose == Purpose::Later || shared.cache.is_none() {
-                shared.keep_in_memory((&guard.blob).into(), data.clone(), true);
+                shared.keep_in_memory((&guard.blob).into(), data.bytes(), true);
             }
-            let _ = sender.send(Ok(data.clone()));
+            let _ = sender.send(Ok(data.bytes()));
             shared.cache_blob(&guard.blob, &data, purpose).await;
         });
         flight
@@ -138,10 +179,10 @@ impl StoreInner {
         &self,
         blob: &BlobRef,
         progress: &Progress,
-    ) -> Result<(Bytes, Option<OwnedSemaphorePermit>)> {
+    ) -> Result<(Checksummed, Option<OwnedSemaphorePermit>)> {
         // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
-            return Ok((data, None));
+            return Ok((data.into(), None));
         }
         let deadline = Instant::now() + self.limits.deadline;
         let budget = self.fetches.follow(self.acquire_budget(blob, blob.len_bytes));
@@ -167,7 +208,7 @@ impl StoreInner {
         // A second copy among the cache nodes would push out another blob's only one.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let data = match shared {
-            Some(data) => data,
+            Some(data) => data.into(),
             None => {
                 self.fetches
                     .record(self.fetch_from_buckets(blob, deadline + progress.time()))
@@ -182,7 +223,7 @@ impl StoreInner {
         Ok((data, (!is_kept_by_peer).then_some(budget)))
     }
 
-    async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+    async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Checksummed> {
         // Decided before the first attempt, which leaves out a holder that becomes known while it runs.
         let origin = Region(blob.id.origin);
         let is_origin_unknown = !self.backends.has(origin);
@@ -214,7 +255,7 @@ impl StoreInner {
     /// Fetches a slice from its source, whatever copies there are.
     pub(crate) async fn fetch_from_source(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
         let holders = Vec::from_iter(self.usable_source(blob).map(Holder::Source));
-        Ok(self.fetch_from(holders, blob, None, deadline).await?.0)
+        Ok(self.fetch_from(holders, blob, None, deadline).await?.0.bytes())
     }
 
     /// Tries the blob's holders in order, and repeats until the deadline while one of them may still succeed. Also
@@ -224,7 +265,7 @@ impl StoreInner {
         blob: &BlobRef,
         except: Option<Region>,
         deadline: Instant,
-    ) -> Result<(Bytes, Option<Region>)> {
+    ) -> Result<(Checksummed, Option<Region>)> {
         self.fetch_from(self.holders(blob), blob, except, deadline).await
     }
 
@@ -234,7 +275,7 @@ impl StoreInner {
         blob: &BlobRef,
         except: Option<Region>,
         deadline: Instant,
-    ) -> Result<(Bytes, Option<Region>)> {
+    ) -> Result<(Checksummed, Option<Region>)> {
         let mut candidates: Vec<Candidate> = holders.into_iter().map(Candidate::new).collect();
         candidates.retain(|candidate| except.is_none() || candidate.region() != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
@@ -276,7 +317,7 @@ impl StoreInner {
         holder: &Holder,
         blob: &BlobRef,
         deadline: Instant,
-    ) -> Result<Result<Bytes, Failure>, Instant> {
+    ) -> Result<Result<Checksummed, Failure>, Instant> {
         let admission = match holder {
             Holder::Bucket(backend) => backend.breaker.admit(),
             Holder::Source(source) => source.admit(),
@@ -288,7 +329,8 @@ impl StoreInner {
 
         Ok(match (holder, blob.slice()) {
             (Holder::Source(source), Some(slice)) => {
-                Box::pin(source.read_slice(permit, (blob, slice), deadline, self.limits.stall_timeout)).await
+                let reading = source.read_slice(permit, (blob, slice), deadline, self.limits.stall_timeout);
+                Box::pin(reading).await.map(Checksummed::from)
             }
             (Holder::Source(_), None) => Err(Failure::new(FailureKind::Missing, "the blob is no slice")),
             (Holder::Bucket(backend), _) => {
@@ -322,7 +364,7 @@ impl StoreInner {
         })
     }
 
-    async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
+    async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Checksummed, Failure> {
         let data = match backend
             .bucket
             .read(path, u64::from(blob.len_bytes), self.limits.stall_timeout)
@@ -336,13 +378,13 @@ impl StoreInner {
                     .filter(|failure| failure.kind == FailureKind::Foreign)
                     .unwrap_or(missing));
             }
-            read => read?,
+            read => Checksummed::from(read?),
         };
-        if blob.matches(&data) {
+        if data.are_of(blob) {
             backend.bucket.note_read();
             return Ok(data);
         }
-        let found = checksum::crc32c(&data);
+        let found = data.crc32c();
         let reason = format!(
             "the bucket returned data with checksum {found:08x} instead of {:08x}",
             blob.crc32c
@@ -352,7 +394,7 @@ impl StoreInner {
 }
 
 /// Removes a fetch from [`Flights`] when its task ends, however it ends.
-struct FlightGuard {
+pub(crate) struct FlightGuard {
     shared: Arc<StoreInner>,
     blob: BlobRef,
     _storing: oneshot::Sender<()>,

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::ahead::ReadAhead;
+use super::backlog::IsWanted;
 use crate::cache::Purpose;
 use crate::{BlobRef, BlobStore, Cache, FULL_BLOB_BYTES, Region};
 
@@ -54,7 +55,17 @@ impl BlobStore {
     /// Fetches a blob that may be needed, if the [guess is affordable](BlobStore::may_guess). Waits for its turn, and
     /// until the blob is cached. A failure is left for the reader to meet.
     pub async fn load(&self, blob: &BlobRef) {
-        if !self.lacks(blob) || !self.may_guess(blob) {
+        self.load_for(blob, Purpose::Later, None).await;
+    }
+
+    /// With `Later`, the blob also stays in memory if there is room.
+    pub(super) async fn load_for(&self, blob: &BlobRef, purpose: Purpose, is_wanted: Option<IsWanted>) {
+        if !self.lacks(blob) || self.shared.is_fetching(blob) {
+            return self.shared.await_stored(blob).await;
+        }
+        let _turn = self.shared.guess_permits.acquire_many(blob.len_bytes).await;
+        let is_wanted = is_wanted.is_none_or(|is_wanted| is_wanted());
+        if !is_wanted || !self.lacks(blob) || !self.may_guess(blob) {
             return;
         }
 
@@ -65,10 +76,12 @@ impl BlobStore {
         } else {
             0
         };
-        let purpose = match self.shared.has_room(blob.len_bytes as usize + reserved) {
-            true => Purpose::Later,
-            false if has_disk => Purpose::Soon,
-            false => return,
+        let has_room = self.shared.has_room(blob.len_bytes as usize + reserved);
+        let purpose = match (has_disk, has_room) {
+            (true, true) => purpose,
+            (true, false) => Purpose::Perhaps,
+            (false, true) => Purpose::Later,
+            (false, false) => return,
         };
         self.shared.fetch(blob, purpose).wait_until_stored().await;
     }

@@ -33,8 +33,6 @@ use crate::progress::timeout_at;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData, workers};
 
-/// A blob is fetched whole at the next miss after this many: a request takes about as long as half a blob's bytes.
-const MISSES_MAX: u8 = 3;
 /// A longer range is fetched in several requests at once.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// A range takes this multiple of its length from the budget of the fetches: its connection has buffers of a like size,
@@ -137,7 +135,7 @@ impl BlobStore {
             return true;
         }
         if !self.prefers_blocks(blob, &range) {
-            return self.prefetch(blob);
+            return self.prefetch(blob) && (!is_most_of(blob, range.len()) || self.preload(blob));
         }
 
         let may_start = self.shared.fetch_budget.free_bytes() >= range.len() * BUDGET_FACTOR as usize;
@@ -145,6 +143,16 @@ impl BlobStore {
             self.shared.start_blocks(blob, &range);
         }
         may_start
+    }
+
+    /// Whether a read of this range would have to start a request: some of it is neither cached nor under way.
+    #[must_use]
+    pub fn needs_request(&self, blob: &BlobRef, range: &Range<u32>) -> bool {
+        if !self.lacks(blob) || self.shared.is_fetching(blob) || self.check_range(blob, range).is_err() {
+            return false;
+        }
+        let flights = self.shared.block_flights.lock();
+        !has_blocks(blob.len_bytes as usize) || !self.shared.missing_blocks(&flights, blob, range).is_empty()
     }
 
     /// Counts a miss. False if the whole blob is the better choice: it is short, cached or in flight, has missed often
@@ -170,11 +178,11 @@ impl BlobStore {
         let may_guess = self.may_guess(blob);
         self.shared.history.with(blob, |history| {
             history.misses = history.misses.saturating_add(is_new_place.into());
-            let is_popular = history.misses > MISSES_MAX && may_guess;
+            let is_popular = blob::blobs_paid_by(history.misses.into()) > 0 && may_guess;
             if is_popular {
                 history.misses = 0;
             }
-            !is_popular && !history.lacks_table && needed <= blob.len_bytes as usize / 4 * 3
+            !is_popular && !history.lacks_table && !is_most_of(blob, needed)
         })
     }
 
@@ -184,12 +192,17 @@ impl BlobStore {
         if let Some(table) = self.shared.history.with(blob, |history| history.table.clone()) {
             return Ok((table, data));
         }
-        let table = BlockTable::of(&self.get(blob, 0..blob.len_bytes).await?);
+        let table = BlockTable::of(&self.get(blob, 0..blob.len_bytes).await?.into());
         self.shared
             .history
             .with(blob, |history| history.table = Some(table.clone()));
         Ok((table, data))
     }
+}
+
+/// Whether so many of a blob's bytes are needed that moving all of it costs less.
+fn is_most_of(blob: &BlobRef, needed_bytes: usize) -> bool {
+    needed_bytes > blob.len_bytes as usize / 4 * 3
 }
 
 impl StoreInner {
@@ -299,7 +312,7 @@ impl StoreInner {
         let mut parts = Vec::new();
         for block in Part::blocks(blob, &blocks) {
             let start = (block.start() - blocks.start) as usize;
-            parts.push((block, data.slice(start..start + block.len_bytes() as usize)));
+            parts.push((block, data.slice(start..start + block.len_bytes() as usize).into()));
         }
         self.cache_parts(parts, Purpose::Soon).await;
         Some(())

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::bucket::backend::Backend;
 use crate::bucket::failure::{Failure, FailureKind};
+use crate::checksummed::Checksummed;
 use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result, workers};
 
@@ -56,10 +57,10 @@ impl BlobStore {
                 let backend = shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
                 shared.confirm(&backend).await?;
                 let data = match &data {
-                    Some(data) => data.clone(),
+                    Some(data) => data.clone().into(),
                     None => shared.bytes_to_copy(blob, target).await?,
                 };
-                shared.put(&backend, blob, data, false).await?;
+                shared.put(&backend, blob, &data, false).await?;
                 if shared.backends.is_present(&backend) {
                     return Ok(());
                 }
@@ -99,19 +100,17 @@ impl BlobStore {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let shared = &self.shared;
-            let put = |&region: &Region| {
-                let data = data.clone();
-                async move {
-                    let backend = shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-                    shared.confirm(&backend).await?;
-                    shared.put(&backend, blob, data, false).await
-                }
+            let data = &Checksummed::from(data);
+            let put = |&region: &Region| async move {
+                let backend = shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+                shared.confirm(&backend).await?;
+                shared.put(&backend, blob, data, false).await
             };
             futures::future::join_all(regions.iter().map(put))
                 .await
                 .into_iter()
                 .collect::<Result<()>>()?;
-            shared.cache_written(blob, &data).await;
+            shared.cache_during(blob, data, std::future::ready(())).await;
             Ok(())
         })
     }
@@ -165,7 +164,7 @@ impl StoreInner {
             Err(error) => return Err(error),
         };
         // `true`: the metadata refer to the blob already, so a different object of its name is replaced.
-        self.put(backend, blob, data, true).await?;
+        self.put(backend, blob, &data, true).await?;
         // A bucket may damage what it stores. From far away, reading it back would double the traffic.
         if backend.region == self.local && !self.has(backend, blob).await? {
             let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
@@ -183,9 +182,9 @@ impl StoreInner {
     }
 
     /// The verified bytes for a copy in `target`.
-    async fn bytes_to_copy(&self, blob: &BlobRef, target: Region) -> Result<Bytes> {
+    async fn bytes_to_copy(&self, blob: &BlobRef, target: Region) -> Result<Checksummed> {
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
-            return Ok(data);
+            return Ok(data.into());
         }
 
         let deadline = Instant::now() + self.limits.deadline;

@@ -11,11 +11,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
 use parking_lot::Mutex;
 
 use crate::cache::Purpose;
+use crate::checksummed::Checksummed;
 use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -103,14 +103,11 @@ impl BlobStore {
     pub(crate) async fn put_or_divert(
         &self,
         blob: &BlobRef,
-        data: Bytes,
+        data: Checksummed,
         Handling { fallback, is_cached }: Handling,
         targets: &Targets,
     ) -> Result<Region> {
-        let local = pin!(targets.record(
-            Region(blob.id.origin),
-            self.put_described(blob, data.clone(), is_cached)
-        ));
+        let local = pin!(targets.record(Region(blob.id.origin), self.put_described(blob, &data, is_cached)));
         let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else {
             return local.await;
         };
@@ -141,7 +138,13 @@ impl BlobStore {
 
     /// Tries the fallback regions' buckets in turn, by fewest failures and then by latency. Returns the region that
     /// took the blob.
-    async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback, targets: &Targets) -> Option<Region> {
+    async fn divert(
+        &self,
+        blob: &BlobRef,
+        data: &Checksummed,
+        fallback: &Fallback,
+        targets: &Targets,
+    ) -> Option<Region> {
         let shared = &self.shared;
         let regions = self.with_other_buckets(&fallback().await);
         let mut backends: Vec<_> = regions
@@ -166,7 +169,7 @@ impl BlobStore {
                 // Fails unless the bucket is marked as that region's. In the put, `false` forbids replacing an object.
                 shared.confirm(&backend).await?;
                 targets
-                    .record(backend.region, shared.put(&backend, &renamed, data.clone(), false))
+                    .record(backend.region, shared.put(&backend, &renamed, data, false))
                     .await
             };
             match put.await {

@@ -69,7 +69,9 @@ impl BlobStore {
 }
 
 pub(crate) async fn write_epoch(bucket: &Bucket, epoch: u64) -> Result<(), Failure> {
-    bucket.put_over(&Path::from(EPOCH), format!("{epoch}\n").into()).await
+    bucket
+        .put_over(&Path::from(EPOCH), bytes::Bytes::from(format!("{epoch}\n")))
+        .await
 }
 
 pub(crate) async fn read_epoch(bucket: &Bucket) -> Result<u64, Failure> {

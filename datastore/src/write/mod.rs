@@ -1,5 +1,6 @@
 //! Everything that changes buckets: uploads, copies and deletions.
 
+mod caching;
 mod copy;
 mod delete;
 pub(crate) mod discard;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +20,9 @@ use tokio::task::unconstrained;
 use super::discard::Discards;
 use super::divert::{Handling, Targets};
 use crate::budget::Budget;
+use crate::checksummed::Checksummed;
 use crate::progress::{Progress, timeout};
-use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result, workers};
+use crate::{BlobId, BlobRef, BlobStore, Error, FULL_BLOB_BYTES, Fallback, Region, Result, workers};
 
 /// This many released names of diverted blobs stay known, for reads that were under way.
 const RELEASED_MAX: usize = 4096;
@@ -31,6 +33,9 @@ pub struct UploaderConfig {
     /// Bytes of blobs that are not uploaded yet; a writer waits when it is full. Short blobs have up to 2 MiB more.
     /// Default 64 MiB.
     pub buffer_bytes_max: usize,
+    /// The bytes that writers hold and have not submitted yet, if they share that buffer. Uploads then leave room for
+    /// those and one further blob, up to half of it. Default none.
+    pub unsubmitted_bytes: Option<Arc<AtomicUsize>>,
     /// Most concurrent uploads. The bucket's limit or, with large blobs, the buffer may allow fewer. Default 64.
     pub parallel_max: usize,
     /// How long a writer waits for room. Default 30 s.
@@ -41,6 +46,7 @@ impl Default for UploaderConfig {
     fn default() -> UploaderConfig {
         UploaderConfig {
             buffer_bytes_max: 64 << 20,
+            unsubmitted_bytes: None,
             parallel_max: 64,
             submit_deadline: Duration::from_secs(30),
         }
@@ -69,6 +75,8 @@ struct UploaderInner {
     store: BlobStore,
     config: UploaderConfig,
     buffer: Budget,
+    /// The bytes of the blobs that wait for room in `buffer`.
+    waiting_bytes: AtomicUsize,
     /// One permit for each upload that may run at once.
     parallel: Semaphore,
     progress: Progress,
@@ -78,6 +86,15 @@ struct UploaderInner {
 }
 
 impl UploaderInner {
+    /// The part of the buffer that an upload must leave to the writers.
+    fn writers_bytes(&self) -> usize {
+        let Some(unsubmitted) = &self.config.unsubmitted_bytes else {
+            return 0;
+        };
+        let held = unsubmitted.load(Ordering::Relaxed) + self.waiting_bytes.load(Ordering::Relaxed);
+        (held + FULL_BLOB_BYTES as usize).min(self.config.buffer_bytes_max / 2)
+    }
+
     /// Deletes what the puts of an ended upload may have left in any bucket but that of `keeper`.
     fn discard_attempts(&self, id: BlobId, targets: &Targets, keeper: Option<Region>) {
         for origin in targets.take().into_iter().filter(|origin| Some(*origin) != keeper) {
@@ -87,6 +104,25 @@ impl UploaderInner {
                 self.store.shared.limits.stall_timeout,
             );
         }
+    }
+}
+
+/// Counts a blob's bytes as waiting, until it is dropped.
+struct Waiting<'a> {
+    total: &'a AtomicUsize,
+    bytes: usize,
+}
+
+impl<'a> Waiting<'a> {
+    fn new(total: &'a AtomicUsize, bytes: usize) -> Waiting<'a> {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Waiting { total, bytes }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -100,7 +136,7 @@ struct Diverted {
 /// One blob that is not in the bucket yet.
 struct Upload {
     blob: BlobRef,
-    data: Bytes,
+    data: Checksummed,
     handling: Handling,
     targets: Arc<Targets>,
     /// Watched by [`Uploader::flush`].
@@ -137,6 +173,7 @@ impl Uploader {
                 discards: Discards::new(store.clone()),
                 store,
                 buffer: Budget::new(buffer_bytes_max),
+                waiting_bytes: AtomicUsize::new(0),
                 parallel: Semaphore::new(parallel_max),
                 progress: Progress::default(),
                 config,
@@ -192,7 +229,8 @@ impl Uploader {
     fn enqueue(&self, id: BlobId, data: Bytes, handling: Handling) -> BoxFuture<'_, Result<BlobRef>> {
         Box::pin(async move {
             let shared = &self.shared;
-            let blob = shared.store.describe(id, &data)?;
+            let data = Checksummed::from(data);
+            let blob = shared.store.describe_checksummed(id, &data)?;
             let room = shared.progress.follow(self.room(blob.len_bytes));
             let room = timeout(shared.config.submit_deadline, room).await.unwrap_or(Ok(None))?;
             let Some(room) = room else {
@@ -222,11 +260,16 @@ impl Uploader {
 
     /// Takes room in the buffer. If there is none, retries the failed uploads and waits. Fails if a bucket is full.
     async fn room(&self, len_bytes: u32) -> Result<Option<OwnedSemaphorePermit>> {
-        let mut room = Box::pin(self.shared.buffer.acquire(len_bytes));
+        let mut room = Box::pin(
+            self.shared
+                .buffer
+                .acquire_leaving(len_bytes, self.shared.writers_bytes()),
+        );
         // Unconstrained, or a task that has used up its turn would take the buffer for full.
         if let Some(room) = unconstrained(&mut room).now_or_never() {
             return Ok(room.ok());
         }
+        let _waiting = Waiting::new(&self.shared.waiting_bytes, len_bytes as usize);
         let ids: Vec<BlobId> = self.shared.uploads.lock().keys().copied().collect();
         self.retry(&ids);
         let full = async {
@@ -340,10 +383,10 @@ impl Uploader {
     /// The data of a blob that is not uploaded yet: writers read what they wrote.
     #[must_use]
     pub fn pending(&self, id: BlobId) -> Option<Bytes> {
-        self.shared.uploads.lock().get(&id).map(|upload| upload.data.clone())
+        self.shared.uploads.lock().get(&id).map(|upload| upload.data.bytes())
     }
 
-    /// As [`UploaderStatus::bytes`], without a look at each blob.
+    /// As [`UploaderStatus::bytes`], without a look at each blob. It is too high while a writer waits for room.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.shared.buffer.used_bytes()
@@ -396,7 +439,7 @@ struct CompletionGuard<'a> {
 
 impl CompletionGuard<'_> {
     /// The data, unless the blob was abandoned while it was queued.
-    fn wanted(&self) -> Option<(Bytes, Handling)> {
+    fn wanted(&self) -> Option<(Checksummed, Handling)> {
         self.shared
             .uploads
             .lock()

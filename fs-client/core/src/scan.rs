@@ -1,8 +1,8 @@
 //! Detects a *scan*: a program that reads the files of a directory whole, one after the other.
 //!
 //! Without prefetching, such a program waits for the bucket once per file. If it follows the order of the listing or of
-//! the names, the next files are prefetched. If it follows neither, the scan is *shuffled*: once it has read a share of
-//! the directory, all unread files are prefetched, provided that the directory fits into half the cache.
+//! the names, the next files are prefetched. If it follows neither, the scan is *shuffled*: once its waits have
+//! [paid](blobs_paid_by) for that, all unread files are prefetched, provided that the directory fits into half the cache.
 //!
 //! Each file that is read to its end earns *credit*, in bytes, and each prefetch in order spends credit. So a scan gets
 //! further ahead while its guesses are right, and bytes that nobody reads stay in proportion to those that were read.
@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use blob::{CONTENT_BYTES_MAX, blobs_paid_by};
 use metadata::wire::read::ListEntry;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
@@ -32,9 +33,6 @@ const ENTRIES_PER_FILE: u64 = 1024;
 const GAP_MAX: usize = 8;
 /// Files that are fetched ahead of a scan in order.
 const FILES_AHEAD_MAX: usize = 128;
-/// A shuffled scan gets the rest of the directory once it has read one in this many of the files, and one in twice as
-/// many of the bytes.
-const SHUFFLED_SHARE: u64 = 10;
 
 /// A file that a scan may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +74,8 @@ struct Scan {
     used_at: Duration,
     /// The bytes that may still be prefetched.
     credit: u64,
-    /// The files that were read whole, and their bytes.
+    /// The files that were read whole.
     files: u64,
-    bytes: u64,
     /// The file that the program began to read last.
     previous: Option<InodeId>,
     /// The order that the scan has followed most recently.
@@ -138,7 +135,6 @@ impl ScanDetector {
                 used_at: now,
                 credit: 0,
                 files: 0,
-                bytes: 0,
                 previous: None,
                 order: Order::Listing,
                 requested_at: None,
@@ -151,7 +147,7 @@ impl ScanDetector {
                 .credit
                 .saturating_add(size.saturating_mul(CREDIT_PER_BYTE))
                 .min(CREDIT_MAX);
-            (scan.files, scan.bytes) = (scan.files + 1, scan.bytes.saturating_add(size));
+            scan.files += 1;
         }
     }
 
@@ -305,14 +301,23 @@ impl Scan {
         planned
     }
 
-    /// All files that have not been read, if the scan has gone far enough and they fit into the cache.
+    /// All files that have not been read, if the scan has paid for them and they fit into the cache. Each file that it
+    /// has read was one wait.
     fn plan_rest(&mut self, room: Room) -> Vec<Sibling> {
         let listing = &mut self.listing;
-        let is_far_enough = self.files.saturating_mul(SHUFFLED_SHARE) >= listing.files.len() as u64
-            && self.bytes.saturating_mul(2 * SHUFFLED_SHARE) >= listing.bytes;
-        if !is_far_enough || listing.bytes > room.cache / 2 || std::mem::replace(&mut listing.is_all_planned, true) {
+        let paid = blobs_paid_by(self.files);
+        if listing.is_all_planned || paid < listing.files.len() as u64 || listing.bytes > room.cache / 2 {
             return Vec::new();
         }
+        let fetched_bytes = listing.files.iter().map(|(sibling, _)| sibling.size.min(room.window));
+        let blobs: u64 = fetched_bytes
+            .map(|bytes| bytes.div_ceil(CONTENT_BYTES_MAX.into()))
+            .sum();
+        if paid < blobs {
+            return Vec::new();
+        }
+
+        listing.is_all_planned = true;
         let mut planned = Vec::new();
         for (sibling, state) in listing
             .files
@@ -392,7 +397,7 @@ mod tests {
     #[test]
     fn shuffled_scan_gets_the_rest_only_if_it_fits() {
         let shuffled = || (0..FILES).map(|at| at * 77 % FILES);
-        assert!(scan(shuffled(), ROOM, true).0 <= 22);
+        assert!(scan(shuffled(), ROOM, true).0 <= 15);
         assert!(
             scan(
                 shuffled(),

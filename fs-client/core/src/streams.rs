@@ -7,9 +7,12 @@
 //! such as one tensor or one sample, and is prefetched up to that length. Without such a prediction, or beyond it, less
 //! is fetched ahead than the stream has read so far.
 //!
-//! A stream from the file's start is *guessed* to want the whole file.
+//! A stream from the file's start is *guessed* to want the whole file. So is a program that reads in no order, once its
+//! waits have [paid](blobs_paid_by) for that.
 
 use std::ops::Range;
+
+use blob::{CONTENT_BYTES_MAX, blobs_paid_by};
 
 /// Streams that are followed in one file. The least recently used one makes room.
 const STREAMS_MAX: usize = 16;
@@ -29,8 +32,6 @@ const SLACK_BYTES: u64 = 512 << 10;
 const SHORT_BYTES: u64 = 64 << 10;
 /// This many earlier streams are needed to predict the length of the next.
 const EXAMPLES_MIN: usize = 3;
-/// The rest of a file will probably be read too, once several streams have read one in this many of its bytes.
-const COVERED_SHARE: u64 = 3;
 /// A sequential stream reads at least one in this many of the bytes that it passes.
 const SPARSENESS_MAX: u64 = 4;
 /// After this many files that were wrongly guessed to be read whole, [`WholeFileGuesses`] stops the guessing.
@@ -43,10 +44,8 @@ pub struct Streams {
     streams: Vec<Stream>,
     /// The number of reads so far, which is also the number of the next read.
     reads: u64,
-    /// The bytes that streams in the middle of the file have read.
-    scattered_bytes: u64,
-    /// A step has had `wants_rest` set already.
-    has_wanted_rest: bool,
+    /// The scattered reads that have had to start a request, since the whole file was last fetched for them.
+    waits: u64,
     /// A reader from the start is not guessed to want the whole file; see [`WholeFileGuesses`].
     is_cautious: bool,
     /// The bytes that all streams have read.
@@ -107,8 +106,6 @@ pub struct Step {
     pub ahead: Range<u64>,
     /// With this read, the file has been read from its start to its end.
     pub finishes_file: bool,
-    /// The file is being read in no order, and probably all of it. Said once.
-    pub wants_rest: bool,
 }
 
 impl Streams {
@@ -162,26 +159,32 @@ impl Streams {
             None => (false, 0),
         };
 
-        if stream.start > 0 {
-            self.scattered_bytes = self.scattered_bytes.saturating_add(read.end - read.start);
-        }
-        let wants_rest = usual_bytes.is_some() && window > 0 && self.scattered_bytes >= size / COVERED_SHARE;
         let until = read.end.saturating_add(ahead_bytes.min(window)).min(size);
         let is_whole = stream.start == 0 && stream.end >= size && is_dense;
         let step = Step {
             is_sequential,
             ahead: stream.ahead_to.max(read.end).min(until)..until,
             finishes_file: is_whole && !stream.is_finished,
-            wants_rest: wants_rest && !self.has_wanted_rest,
         };
 
-        self.has_wanted_rest |= wants_rest;
         stream.is_finished |= is_whole;
         if self.streams.len() == STREAMS_MAX {
             self.streams.remove(0);
         }
         self.streams.push(stream);
         step
+    }
+
+    /// Records that a scattered read has had to start a request. If the waits now pay for the whole file, which has
+    /// `size` bytes, returns the most blobs that may be fetched.
+    pub fn waited(&mut self, size: u64) -> Option<u64> {
+        self.waits += 1;
+        let paid = blobs_paid_by(self.waits);
+        if paid < size.div_ceil(CONTENT_BYTES_MAX.into()) {
+            return None;
+        }
+        self.waits = 0;
+        Some(paid)
     }
 
     /// Predicts a stream's length from the streams that ended before it began: three quarters of them were at least
@@ -249,7 +252,7 @@ mod tests {
             let start = sample * 40 * MIB;
             let steps = Vec::from_iter((0..12).map(|at| read(&mut streams, start + at * 256 * KIB, 256 * KIB)));
             let fetched = steps.iter().map(|step| step.ahead.end - start).max();
-            assert!(steps.iter().all(|step| !step.is_sequential && !step.wants_rest) && fetched < Some(6 * MIB));
+            assert!(steps.iter().all(|step| !step.is_sequential) && fetched < Some(6 * MIB));
             if sample > 3 {
                 assert_eq!((steps[0].ahead.end - start, fetched), (3 * MIB, Some(3 * MIB)));
             }
@@ -257,10 +260,12 @@ mod tests {
     }
 
     #[test]
-    fn rest_is_wanted_once_after_a_third_was_read_in_no_order() {
-        let mut streams = Streams::default();
-        let wants_rest = |tensor: &u64| read(&mut streams, tensor * 37 % 128 * 8 * MIB, 8 * MIB).wants_rest;
-        assert_eq!(Vec::from_iter((1..128).filter(wants_rest)), [43]);
+    fn whole_file_is_wanted_whenever_the_waits_have_paid_for_it() {
+        for (size, expected) in [(MIB, [4, 8]), (256 * MIB, [4, 8]), (1024 * MIB + 1, [17, 34])] {
+            let mut streams = Streams::default();
+            let paying = (1..100).filter(|_wait| streams.waited(size).is_some());
+            assert_eq!(Vec::from_iter(paying.take(2)), expected);
+        }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The mount's access to blobs.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,10 +25,11 @@ pub(super) struct Blobs {
 }
 
 impl Blobs {
-    pub(super) fn new(store: BlobStore, config: &ClientConfig) -> Blobs {
+    /// `dirty_bytes` counts the bytes in the files' write buffers, which share their memory with the uploads.
+    pub(super) fn new(store: BlobStore, config: &ClientConfig, dirty_bytes: Arc<AtomicUsize>) -> Blobs {
         let uploader = UploaderConfig {
-            // The other half is for the files' write buffers.
-            buffer_bytes_max: config.limits.dirty_bytes_max / 2,
+            buffer_bytes_max: config.limits.dirty_bytes_max,
+            unsubmitted_bytes: Some(dirty_bytes),
             submit_deadline: config.timeouts.deadline,
             parallel_max: store.requests_max(),
         };

@@ -132,7 +132,8 @@ impl std::fmt::Debug for Fs {
 impl Fs {
     /// A file system over a volume. Must be called inside a tokio runtime.
     pub fn start(volume: Arc<dyn Volume>, config: &ClientConfig, store: Option<BlobStore>) -> Arc<Fs> {
-        let blobs = store.map(|store| Blobs::new(store, config));
+        let dirty_bytes = Arc::default();
+        let blobs = store.map(|store| Blobs::new(store, config, Arc::clone(&dirty_bytes)));
         let (alive, ended) = watch::channel(());
         let names = names::State::new(config);
         volume.on_fork(Box::new(names.on_loss()));
@@ -167,7 +168,7 @@ impl Fs {
             names,
             attrs: attrs::State::new(config),
             reads: reads::State::new(config),
-            writes: writes::State::new(config, journaling),
+            writes: writes::State::new(config, journaling, dirty_bytes),
             locks: locks::State::default(),
             _alive: alive,
         });

@@ -37,7 +37,7 @@ impl Fs {
             .map(|status| status.traffic.read_bytes + status.traffic.written_bytes)
             .sum();
         report.unread_bytes = blobs.store.unread_bytes();
-        report.uploading_bytes = blobs.uploader.buffered_bytes() as u64;
+        report.uploading_bytes = blobs.uploader.status().bytes as u64;
         report
     }
 }

@@ -221,7 +221,7 @@ impl SharedCache for (Node, BlobStore) {
         let zeros = Bytes::from(vec![0; data.len()]);
         Some(match self.0 {
             Node::WrongBlock => SharedData::Blocks(table, zeros),
-            Node::WrongTable => SharedData::Blocks(BlockTable::of(&vec![0; LEN as usize]), zeros),
+            Node::WrongTable => SharedData::Blocks(BlockTable::of(&Bytes::from(vec![0; LEN as usize]).into()), zeros),
             Node::Correct | Node::WholeBlob => SharedData::Blocks(table, data),
         })
     }

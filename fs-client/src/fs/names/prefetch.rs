@@ -248,7 +248,7 @@ impl Names<'_> {
             let is_free = blobs.store.is_free(&blob);
             self.state.prefetcher.are_blobs_free.store(is_free, Ordering::Relaxed);
             if is_free {
-                blobs.store.load_later(&blob);
+                blobs.store.load_later(&blob, None);
             } else if blobs.store.may_guess(&blob) {
                 blobs.store.prefetch(&blob);
             }

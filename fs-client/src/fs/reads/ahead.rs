@@ -6,18 +6,19 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use client_core::content::{FileMap, Piece, Source};
 use client_core::scan::{ENTRIES_MAX, Room, ScanDetector, Sibling};
-use datastore::{BlobRef, BlobStore};
+use datastore::{BlobRef, BlobStore, IsWanted};
 use futures::StreamExt;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{InodeId, NodeRef};
+use metadata::wire::types::{FILE_BYTES_MAX, InodeId, NodeRef};
 use parking_lot::Mutex;
 
 use super::Reads;
-use super::content::Access;
+use super::content::{Access, span_of};
 use crate::fs::encryption::Span;
 use crate::fs::file::OpenFile;
 use crate::fs::names::PAGE_ENTRIES;
@@ -26,8 +27,6 @@ use crate::fs::names::PAGE_ENTRIES;
 const FILES_AT_ONCE: u64 = 32;
 /// Blobs that are fetched of one sibling.
 const BLOBS_PER_FILE_MAX: usize = 32;
-/// Blobs that are fetched at once of a file that is read in no order.
-const REST_BLOBS_AT_ONCE: usize = 8;
 /// Blobs are preloaded from the disk cache into memory only for reads from this offset on. Before it, a program may
 /// only want a header.
 const PRELOAD_OFFSET_MIN: u64 = 1 << 20;
@@ -51,8 +50,26 @@ impl Scans {
 }
 
 impl Reads<'_> {
+    /// Whether a read would have to start a request.
+    pub(super) fn needs_request(self, map: &FileMap, read: Range<u64>) -> bool {
+        let Some(blobs) = &self.fs.blobs else { return false };
+        map.pieces(read.start, read.end).any(|piece| match &piece.source {
+            Source::Blob(range) => {
+                let stored = span_of(range, piece.len).stored;
+                blobs.uploader.pending(range.blob.id).is_none() && blobs.store.needs_request(&range.blob, &stored)
+            }
+            Source::Inline(_) | Source::Zeros => false,
+        })
+    }
+
     /// Records a read, and starts the fetches that it calls for. Returns how to fetch its own bytes.
-    pub(super) fn read_ahead(self, file: &OpenFile, map: &FileMap, read: Range<u64>) -> Access {
+    pub(super) fn read_ahead(
+        self,
+        file: &Arc<OpenFile>,
+        map: &FileMap,
+        read: Range<u64>,
+        needs_request: bool,
+    ) -> Access {
         let first = map.pieces(read.start, read.end).find_map(|piece| blob_of(&piece));
         let (Some(blobs), Some(first)) = (&self.fs.blobs, first) else {
             return Access::Sequential;
@@ -94,11 +111,22 @@ impl Reads<'_> {
             }
             streams.prefetched(end);
         }
+
+        let may_guess = window > 0 && self.state.scans.is_some();
+        if needs_request
+            && may_guess
+            && !step.is_sequential
+            && let Some(paid_blobs) = streams.waited(size)
+            && size <= store.cache_bytes() / 2
+            && store.is_free(&first)
+        {
+            let fs = self.fs.clone();
+            let file = Arc::downgrade(file);
+            let node = map.attr.node();
+            tokio::spawn(async move { fs.reads().load_whole(file, node, read.end, paid_blobs).await });
+        }
         drop(streams);
 
-        if step.wants_rest && self.state.scans.is_some() && size <= store.cache_bytes() {
-            self.load_rest(store, map);
-        }
         if let Some(dir) = step.finishes_file.then(|| self.fs.table.parent(map.attr.ino)).flatten() {
             self.detect(|detector, now| detector.finished(dir, size, now));
         }
@@ -115,27 +143,26 @@ impl Reads<'_> {
         self.state.guesses.lock().learn(&streams);
     }
 
-    /// Fetches all blobs of the map while the file is open, if they are free: they come from within the region, and the
-    /// disk cache has room.
-    fn load_rest(self, store: &BlobStore, map: &FileMap) {
-        let wanted = BTreeSet::from_iter(map.pieces_behind(0).filter_map(blob_of));
-        let fs = self.fs.clone();
-        let store = store.clone();
-        let ino = map.attr.ino;
-        tokio::spawn(async move {
-            let load = async |blob: BlobRef| {
-                let is_stored = fs
-                    .blobs
-                    .as_ref()
-                    .is_some_and(|blobs| blobs.uploader.pending(blob.id).is_none());
-                if is_stored && fs.table.file(ino).is_some() && store.is_free(&blob) {
-                    store.load(&blob).await;
-                }
+    /// Queues up to `blobs_max` blobs of a file for as long as it is open, if they are free: they come from within the
+    /// region, and the disk cache has room. Begins at the reader's `position`, and wraps around.
+    async fn load_whole(self, file: Weak<OpenFile>, node: NodeRef, position: u64, blobs_max: u64) {
+        let Some(blobs) = &self.fs.blobs else { return };
+        let is_open: IsWanted = Arc::new(move || file.strong_count() > 0);
+        let mut queued = BTreeSet::new();
+        for range in [position..FILE_BYTES_MAX, 0..position] {
+            let Ok(Ok(in_range)) = tokio::time::timeout(METADATA_TIMEOUT, self.blobs_in(node, range)).await else {
+                return;
             };
-            futures::stream::iter(wanted)
-                .for_each_concurrent(REST_BLOBS_AT_ONCE, load)
-                .await;
-        });
+            for blob in in_range {
+                if queued.len() as u64 == blobs_max {
+                    return;
+                }
+                let is_stored = blobs.uploader.pending(blob.id).is_none();
+                if is_stored && blobs.store.is_free(&blob) && queued.insert(blob.id) {
+                    blobs.store.load_later(&blob, Some(is_open.clone()));
+                }
+            }
+        }
     }
 
     fn detect<T>(self, with: impl FnOnce(&mut ScanDetector, Duration) -> T) -> Option<T> {
@@ -255,7 +282,7 @@ impl Reads<'_> {
     }
 }
 
-fn blob_of(piece: &Piece) -> Option<BlobRef> {
+pub(super) fn blob_of(piece: &Piece) -> Option<BlobRef> {
     match &piece.source {
         Source::Blob(range) => Some(range.blob.clone()),
         Source::Inline(_) | Source::Zeros => None,

@@ -20,6 +20,7 @@ use metadata::wire::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRange, FILE_BYTES_
 use parking_lot::Mutex;
 
 use super::Reads;
+use super::ahead::blob_of;
 use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::attrs::inode::FLUSH_PATIENCE;
@@ -72,7 +73,7 @@ impl<'a> Reads<'a> {
         let bytes = self.assemble_cached(&map, &overlay, offset, end)?;
         self.fs.traffic.note_read(bytes.len());
         if let Some(file) = &file {
-            self.read_ahead(file, &map, offset..end);
+            self.read_ahead(file, &map, offset..end, false);
         }
         Some(bytes)
     }
@@ -114,9 +115,10 @@ impl<'a> Reads<'a> {
                 end.min(map.known_to())
             };
             overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
-            let access = file
-                .as_ref()
-                .map_or(Access::Sequential, |file| self.read_ahead(file, &map, offset..end));
+            let access = match &file {
+                Some(file) => self.read_ahead(file, &map, offset..end, self.needs_request(&map, offset..end)),
+                None => Access::Sequential,
+            };
             match self
                 .assemble(&map, &overlay, offset..end, access)
                 .await
@@ -218,15 +220,19 @@ impl<'a> Reads<'a> {
 
     /// The blobs of a file.
     pub async fn blobs_of(self, node: NodeRef) -> FsResult<BTreeSet<BlobRef>> {
-        let (mut at, mut blobs) = (0, BTreeSet::new());
+        Ok(BTreeSet::from_iter(self.blobs_in(node, 0..FILE_BYTES_MAX).await?))
+    }
+
+    /// The blob of each piece in a range of a file, in the order of the pieces.
+    pub(super) async fn blobs_in(self, node: NodeRef, range: Range<u64>) -> FsResult<Vec<BlobRef>> {
+        let mut at = range.start;
+        let mut blobs = Vec::new();
         loop {
-            let map = self.map(node, at, FILE_BYTES_MAX, false).await?;
-            let known = map.known_to().min(map.attr.size);
-            blobs.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
-                Source::Blob(range) => Some(range.blob),
-                Source::Inline(_) | Source::Zeros => None,
-            }));
-            if known <= at || known >= map.attr.size {
+            let map = self.map(node, at, range.end, false).await?;
+            let end = range.end.min(map.attr.size);
+            let known = map.known_to().min(end);
+            blobs.extend(map.pieces(at, known).filter_map(|piece| blob_of(&piece)));
+            if known <= at || known == end {
                 return Ok(blobs);
             }
             at = known;
@@ -418,7 +424,7 @@ impl FailedFetches {
     }
 }
 
-fn span_of(range: &BlobRange, len: u64) -> Span {
+pub(super) fn span_of(range: &BlobRange, len: u64) -> Span {
     // Pieces lie within their blobs.
     Span::new(range.blob.clone(), range.start..range.start + len as u32)
 }

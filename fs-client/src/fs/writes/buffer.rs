@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use datastore::Buffer;
 use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 
 const BLOB_LEN: usize = BLOB_BYTES_MAX as usize;
@@ -20,7 +21,7 @@ const RESERVE_FROM: usize = 256 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Data {
     /// In memory, still growing.
-    Memory(Vec<u8>),
+    Memory(Buffer),
     /// In memory, on their way to a blob: the chunk's number, and this segment's part of it.
     Frozen {
         /// The chunk's number, or [`LOOSE`].
@@ -55,7 +56,7 @@ impl Segment {
         // Segments are never longer than a blob, so their inner offsets fit.
         let (skip, end) = ((from - self.offset) as usize, (to - self.offset) as usize);
         let data = match &self.data {
-            Data::Memory(bytes) => Data::Memory(bytes[skip..end].to_vec()),
+            Data::Memory(bytes) => Data::Memory(bytes[skip..end].into()),
             Data::Frozen { chunk, start, bytes } => Data::Frozen {
                 chunk: *chunk,
                 start: start + skip as u32,
@@ -162,8 +163,8 @@ impl WriteBuffer {
                 Some(growing) => {
                     let room = BLOB_LEN - growing.len();
                     let part = &bytes[..room.min(bytes.len())];
-                    if growing.len() < RESERVE_FROM && growing.len() + part.len() >= RESERVE_FROM {
-                        growing.reserve_exact(room);
+                    if growing.len() + part.len() >= RESERVE_FROM {
+                        growing.reserve_blob();
                     }
                     growing.extend_from_slice(part);
                     part.len()
@@ -173,10 +174,18 @@ impl WriteBuffer {
                     if part.len() == BLOB_LEN {
                         self.full.push(offset);
                     }
+                    // A writer that has just filled one blob will probably fill the next.
+                    let capacity = if self.has_full_before(offset) {
+                        BLOB_LEN
+                    } else {
+                        part.len()
+                    };
+                    let mut memory = Buffer::with_capacity(capacity);
+                    memory.extend_from_slice(part);
                     self.put(Segment {
                         offset,
                         len: part.len() as u64,
-                        data: Data::Memory(part.to_vec()),
+                        data: Data::Memory(memory),
                     });
                     offset += part.len() as u64;
                     bytes = &bytes[part.len()..];
@@ -259,7 +268,7 @@ impl WriteBuffer {
                 && *frozen == chunk
             {
                 thawed += bytes.len();
-                segment.data = Data::Memory(bytes.to_vec());
+                segment.data = Data::Memory(bytes[..].into());
             }
         }
         self.memory_bytes += thawed;
@@ -277,7 +286,7 @@ impl WriteBuffer {
         let mut taken = std::mem::replace(self, taken);
         for segment in taken.segments.values_mut() {
             if let Data::Memory(bytes) = &mut segment.data {
-                let bytes = Bytes::from(std::mem::take(bytes));
+                let bytes = std::mem::take(bytes).freeze();
                 segment.data = Data::Frozen {
                     chunk: LOOSE,
                     start: 0,
@@ -388,8 +397,14 @@ impl WriteBuffer {
         }
     }
 
+    /// Whether a segment of a blob's length ends at `offset`.
+    fn has_full_before(&self, offset: u64) -> bool {
+        let before = self.segments.range(..offset).next_back();
+        before.is_some_and(|(_, segment)| segment.end() == offset && segment.len == BLOB_LEN as u64)
+    }
+
     /// The segment in memory that ends at `offset` and has room.
-    fn growing(&mut self, offset: u64) -> Option<&mut Vec<u8>> {
+    fn growing(&mut self, offset: u64) -> Option<&mut Buffer> {
         let (_, segment) = self.segments.range_mut(..offset).next_back()?;
         if segment.end() != offset {
             return None;
@@ -405,7 +420,7 @@ impl WriteBuffer {
         let Data::Memory(bytes) = &mut segment.data else {
             return None;
         };
-        let bytes = Bytes::from(std::mem::take(bytes));
+        let bytes = std::mem::take(bytes).freeze();
         let chunk = self.next_chunk;
         self.next_chunk += 1;
         self.memory_bytes -= bytes.len();

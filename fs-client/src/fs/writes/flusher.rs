@@ -1,7 +1,10 @@
-//! The background task that flushes old data, so that other clients see the writes to a file that stays open.
+//! The background task that flushes old data, so that other clients see the writes to a file that stays open. It also
+//! frees the buffers that transfers no longer need.
 
 use std::sync::Arc;
 use std::time::Duration;
+
+use datastore::Buffer;
 
 use crate::fs::Fs;
 
@@ -16,6 +19,7 @@ pub(super) fn spawn(fs: &Arc<Fs>) {
         loop {
             ticks.tick().await;
             let Some(fs) = weak.upgrade() else { return };
+            Buffer::tend_pool(fs.limits.dirty_bytes_max);
             for file in fs.table.files() {
                 if fs.writes().is_due(&file, after) {
                     let fs = fs.clone();

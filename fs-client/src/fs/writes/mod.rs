@@ -56,7 +56,7 @@ pub(super) struct State {
     /// Set only with [`crate::Durability::Fsync`]. It is the file system's volume, by its concrete type.
     journaling: Option<Arc<Journaling>>,
     /// Bytes in memory, over all files.
-    dirty_bytes: AtomicUsize,
+    dirty_bytes: Arc<AtomicUsize>,
     /// The errno of the latest upload; zero if it succeeded.
     bucket_errno: AtomicI32,
     drafts: Arc<drafts::Drafts>,
@@ -73,7 +73,11 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn new(config: &ClientConfig, journaling: Option<Arc<Journaling>>) -> State {
+    pub(super) fn new(
+        config: &ClientConfig,
+        journaling: Option<Arc<Journaling>>,
+        dirty_bytes: Arc<AtomicUsize>,
+    ) -> State {
         // A journal answers every create at once, so drafts would add nothing.
         let creation = if journaling.is_some() {
             Creation::Immediate
@@ -86,7 +90,7 @@ impl State {
         State {
             log_first: (is_log_first && config.limits.inline_bytes_max > 0).then(log_first::LogFirst::new),
             journaling,
-            dirty_bytes: AtomicUsize::new(0),
+            dirty_bytes,
             bucket_errno: AtomicI32::new(0),
             drafts,
             folds: RwLock::new(()),

@@ -1,8 +1,6 @@
 #![allow(clippy::unwrap_used)]
 //! The bucket answers after [`DELAY`] of a paused clock, so elapsed time counts the requests that a reader waits for.
 
-use std::sync::Arc;
-
 use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{Bucket, Cache, CacheConfig, Direct, Region, StoreLimits};
 use metadata::wire::op::NewNode;
@@ -51,8 +49,12 @@ impl Volume {
     }
 
     fn mount(&self, prefetch: bool) -> Arc<Fs> {
+        self.mount_with(prefetch, None)
+    }
+
+    fn mount_with(&self, prefetch: bool, cache: Option<Cache>) -> Arc<Fs> {
         let buckets = [(Region(0), self.bucket.clone())];
-        let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), StoreLimits::default()).unwrap();
+        let store = BlobStore::new(Region(0), buckets, cache, Arc::new(Direct), StoreLimits::default()).unwrap();
         let mut config = self.cluster.config();
         config.settings.prefetch = prefetch;
         Fs::start(self.cluster.client(), &config, Some(store))
@@ -97,6 +99,28 @@ async fn scattered_reads_fetch_blocks_and_a_stream_overlaps_blobs() {
     let fs = volume.mount(true);
     assert_eq!(read(&fs, 0, (0..32).map(|at| (at * 512 * KIB, 512 * KIB))).await, 1);
     assert_eq!(fetched_bytes(&fs), 16 * MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_of_scattered_reads_pay_for_the_file_while_it_is_open() {
+    const BLOBS: u64 = 40;
+    let volume = Volume::with_files(1, BLOBS * 4 * MIB, 4 * MIB).await;
+    let scattered = async |reads: u64, prefetch: bool| {
+        let folder = tempfile::tempdir().unwrap();
+        let fs = volume.mount_with(prefetch, Some(Cache::open(CacheConfig::new(folder.path())).unwrap()));
+        let places = (0..reads).map(|at| (at * 7 % BLOBS * 4 * MIB + MIB, 4 * KIB));
+        let delays = read(&fs, 0, places).await;
+        tokio::time::sleep(100 * DELAY).await;
+        (delays, fetched_bytes(&fs))
+    };
+
+    let (delays, _) = scattered(BLOBS, true).await;
+    assert!(delays <= 8, "{delays} delays");
+    assert_eq!(scattered(BLOBS, false).await, (BLOBS.into(), BLOBS * 64 * KIB));
+    assert_eq!(scattered(3, true).await, (3, 3 * 64 * KIB));
+    // The fourth wait pays for the file, which is closed right afterwards.
+    let (_, bytes) = scattered(4, true).await;
+    assert!((4 * MIB..=BLOBS * 4 * MIB * 2 / 3).contains(&bytes), "{bytes} bytes");
 }
 
 #[tokio::test(start_paused = true)]

@@ -170,6 +170,22 @@ fn sequential_writes_fill_whole_blobs() {
 }
 
 #[test]
+fn blobs_can_be_written_to_a_disk_directly_whatever_the_length_of_the_writes() {
+    let content = Vec::from_iter((0..2 * BLOB_LEN).map(|at| (at % 251) as u8));
+    for write_len in [1000, 128 << 10, 1 << 20, 3 << 20, 2 * BLOB_LEN] {
+        let mut buffer = WriteBuffer::default();
+        for (number, part) in content.chunks(write_len).enumerate() {
+            buffer.write((number * write_len) as u64, part);
+        }
+        for expected in content.rchunks(BLOB_LEN) {
+            let (_, bytes) = buffer.freeze_full().unwrap();
+            assert!(bytes == expected);
+            assert_eq!(bytes.as_ptr().addr() % 4096, 0, "with writes of {write_len} bytes");
+        }
+    }
+}
+
+#[test]
 fn write_longer_than_a_blob_is_cut() {
     let mut buffer = WriteBuffer::default();
     buffer.write(5, &vec![1; 2 * BLOB_LEN + 10]);
