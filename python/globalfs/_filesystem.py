@@ -3,11 +3,13 @@
 import contextlib
 import errno
 import glob
+import itertools
 import os
 import posixpath
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from fsspec import AbstractFileSystem  # type: ignore[import, unused-ignore]
@@ -16,8 +18,10 @@ from fsspec.utils import stringify_path  # type: ignore[import, unused-ignore]
 
 from ._feed import Feed
 from ._files import READ_BUFFER_BYTES, ReadFile, TextWriteFile, WriteFile
+from ._listed import ListedTree, skip_missing
 from ._move import Move
 from ._native import Connection, NewFile, tenant_config
+from ._parallel import CALLS_AT_ONCE, Pair, Recorder, are_independent, in_parallel, transfer
 from ._session import Settings, session_for
 
 
@@ -154,13 +158,21 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **kwargs: Any
     ) -> Any:
         """Unlike fsspec's, raises if a region does not answer: a dataset would otherwise silently lack files."""
-
-        def skip_missing(error: OSError) -> None:
-            if not isinstance(error, FileNotFoundError | NotADirectoryError):
-                raise error
-
         # fsspec passes no handler on to subdirectories, but it calls this method for them.
         return super().walk(path, maxdepth, topdown, on_error or skip_missing, **kwargs)
+
+    def find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any
+    ) -> Any:
+        return AbstractFileSystem.find(ListedTree(self, path, maxdepth), path, maxdepth, withdirs, detail, **kwargs)
+
+    def du(
+        self, path: str, total: bool = True, maxdepth: int | None = None, withdirs: bool = False, **kwargs: Any
+    ) -> int | dict[str, int]:
+        # fsspec's would ask again for each file.
+        entries = self.find(path, maxdepth, withdirs, detail=True, **kwargs)
+        sizes = {name: int((info or self.info(name))["size"]) for name, info in entries.items()}
+        return sum(sizes.values()) if total else sizes
 
     def mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         try:
@@ -189,8 +201,12 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._connection.remove(self._in_volume(path))
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        for one in reversed(self._expand_names_first(path, recursive, maxdepth)):
-            self.rm_file(one)
+        def depth_of(name: str) -> int:
+            return 0 if name == "/" else name.count("/")
+
+        deepest_first = sorted(self._expand_names_first(path, recursive, maxdepth), key=depth_of, reverse=True)
+        for _, level in itertools.groupby(deepest_first, depth_of):
+            in_parallel(self.rm_file, list(level))
 
     def _expand_names_first(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
         """As ``expand_path``, but a path that exists is no pattern: removing ``f[1]`` must not remove ``f1``."""
@@ -225,6 +241,95 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """
         path1, path2 = (path if isinstance(path, list) else stringify_path(path) for path in (path1, path2))
         Move(self, maxdepth).run(path1, path2, recursive)
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        skips_missing = recursive if on_error is None else on_error != "raise"
+
+        def copy_one(pair: Pair) -> None:
+            try:
+                self.cp_file(*pair)
+            except FileNotFoundError:
+                if not skips_missing:
+                    raise
+
+        plan = Recorder(self)
+        AbstractFileSystem.copy(plan, path1, path2, recursive, maxdepth, **kwargs)
+        sources = [self._strip_protocol(source) for source, _ in plan.pairs]
+        targets = [self._strip_protocol(target) for _, target in plan.pairs]
+        in_parallel(copy_one, plan.pairs, CALLS_AT_ONCE if are_independent(sources, targets) else 1)
+
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        plan = Recorder(self)
+        AbstractFileSystem.put(plan, lpath, rpath, recursive, maxdepth=maxdepth, **kwargs)
+        targets = [self._strip_protocol(target) for _, target in plan.pairs]
+        at_once = CALLS_AT_ONCE if are_independent([], targets) else 1
+        transfer(partial(self.put_file, **kwargs), plan.pairs, callback, at_once)
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        plan = Recorder(self)
+        AbstractFileSystem.get(plan, rpath, lpath, recursive, maxdepth=maxdepth, **kwargs)
+        # A target may also be an open file, which several sources can share.
+        targets = [os.path.abspath(target) for _, target in plan.pairs if isinstance(target, str | os.PathLike)]
+        is_parallel = len(targets) == len(plan.pairs) and are_independent([], targets)
+        transfer(partial(self.get_file, **kwargs), plan.pairs, callback, CALLS_AT_ONCE if is_parallel else 1)
+
+    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
+        paths = self.expand_path(path, recursive, **kwargs)
+        if paths == [self._strip_protocol(path)] and not isinstance(path, list):
+            return self.cat_file(paths[0], **kwargs)
+        handling = "raise" if on_error == "raise" else "return"
+        contents = dict(zip(paths, self.cat_ranges(paths, None, None, on_error=handling, **kwargs), strict=True))
+        if on_error == "return":
+            return contents
+        return {name: content for name, content in contents.items() if not isinstance(content, Exception)}
+
+    def cat_ranges(
+        self, paths: Any, starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **kwargs: Any
+    ) -> list[bytes | Exception]:
+        def cat_one(request: tuple[str, int | None, int | None]) -> bytes | Exception:
+            try:
+                return self.cat_file(*request, **kwargs)
+            except OSError as error:
+                if on_error != "return":
+                    raise
+                return error
+
+        if not isinstance(paths, list):
+            raise TypeError(f"cat_ranges takes a list of paths, and not {paths!r}")
+        starts = starts if isinstance(starts, list) else [starts] * len(paths)
+        ends = ends if isinstance(ends, list) else [ends] * len(paths)
+        return in_parallel(cat_one, list(zip(paths, starts, ends, strict=True)))
+
+    def pipe(self, path: Any, value: bytes | None = None, **kwargs: Any) -> None:
+        if not isinstance(path, dict):
+            super().pipe(path, value, **kwargs)
+            return
+        at_once = CALLS_AT_ONCE if are_independent([], self._strip_protocol(list(path))) else 1
+        in_parallel(lambda name: self.pipe_file(name, path[name], **kwargs), list(path), at_once)
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         """Within one group, this copies no data."""

@@ -7,30 +7,14 @@ import glob
 import graphlib
 import os
 import posixpath
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from fsspec import AbstractFileSystem  # type: ignore[import, unused-ignore]
 
+from ._parallel import Recorder, ancestors, in_parallel
+
 if TYPE_CHECKING:
     from ._filesystem import GlobalFileSystem
-
-
-def _ancestors(path: str) -> Iterator[str]:
-    while path != "/":
-        path = posixpath.dirname(path)
-        yield path
-
-
-class _DryCopy:
-    """Stands in for the file system in fsspec's ``copy``, so that a move has the same targets as that."""
-
-    def __init__(self, fs: GlobalFileSystem) -> None:
-        self.expand_path, self.isdir = fs._expand_names_first, fs.isdir
-        self.pairs: list[tuple[str, str]] = []
-
-    def cp_file(self, source: str, target: str) -> None:
-        self.pairs.append((source, target))
 
 
 class Move:
@@ -47,10 +31,12 @@ class Move:
             return self._move_one(fs.info(path1)["name"], path2)
         if is_list and isinstance(path2, list) and len(path1) != len(path2):
             raise ValueError(f"mv has {len(path1)} sources and {len(path2)} targets: give each source one target")
-        copy = _DryCopy(fs)
+        # A move has the same targets as a copy.
+        copy = Recorder(fs, fs._expand_names_first)
         AbstractFileSystem.copy(copy, path1, path2, recursive=recursive, maxdepth=self._maxdepth, on_error="raise")
-        for source, target in copy.pairs:
-            self._add(fs.info(source), fs._strip_protocol(target))
+        infos = in_parallel(fs.info, [source for source, _ in copy.pairs])
+        for info, (_, target) in zip(infos, copy.pairs, strict=True):
+            self._add(info, fs._strip_protocol(target))
         if is_list and (isinstance(path2, list) or not recursive):
             # fsspec has not looked into these directories.
             self._add_entries()
@@ -86,12 +72,12 @@ class Move:
                     self._add(info, posixpath.join(self._targets[directory], posixpath.relpath(path, directory)))
 
     def _execute(self) -> None:
-        files = self._checked_files()
+        rounds = self._checked_files()
         torn = self._torn_directories()
         renamed: set[str] = set()
         emptied = []
         for source in sorted(self._directories):
-            if renamed.isdisjoint(_ancestors(source)):
+            if renamed.isdisjoint(ancestors(source)):
                 target = self._targets[source]
                 is_whole = self._maxdepth is None and source not in torn and target not in torn
                 if is_whole and not self._fs.exists(target) and self._rename(source, target):
@@ -99,16 +85,19 @@ class Move:
                 else:
                     self._make_directory(source, target)
                     emptied.append(source)
-        for source in files:
-            if renamed.isdisjoint(_ancestors(source)) and not self._rename(source, self._targets[source]):
-                self._copy_and_remove(source, self._targets[source])
+        for files in rounds:
+            in_parallel(self._move_file, [source for source in files if renamed.isdisjoint(ancestors(source))])
         targets = set(self._targets.values())
         for source in reversed(emptied):
             if source not in targets and not any(self._fs.scandir(source)):
                 self._fs.rmdir(source)
 
-    def _checked_files(self) -> list[str]:
-        """All but the directories, in an order in which each has left before another takes its place."""
+    def _move_file(self, source: str) -> None:
+        if not self._rename(source, self._targets[source]):
+            self._copy_and_remove(source, self._targets[source])
+
+    def _checked_files(self) -> list[list[str]]:
+        """All but the directories, in rounds: each file leaves in an earlier one than that which takes its place."""
         fs = self._fs
         sources: dict[str, str] = {}
         for source, target in self._targets.items():
@@ -117,18 +106,25 @@ class Move:
                     raise ValueError(
                         f"mv would move both {other} and {source} to {target}: give them different targets"
                     )
-                if fs.isdir(target):
-                    raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), target)
-        needed = {above for target in self._targets.values() for above in _ancestors(target)}
+        for target, is_directory in zip(sources, in_parallel(fs.isdir, list(sources)), strict=True):
+            if is_directory:
+                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), target)
+        needed = {above for target in self._targets.values() for above in ancestors(target)}
         for path in sorted(needed.union(self._targets[source] for source in self._directories)):
             if path in sources or (fs.exists(path) and not fs.isdir(path)):
                 raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
         waits_for = {source: [target] for target, source in sources.items() if source != target}
+        order = graphlib.TopologicalSorter(waits_for)
         try:
-            return [path for path in graphlib.TopologicalSorter(waits_for).static_order() if path in waits_for]
+            order.prepare()
         except graphlib.CycleError as error:
             circle = ", ".join(error.args[1][1:])
             raise ValueError(f"mv would move {circle} onto each other: move one to another name first") from None
+        rounds = []
+        while ready := order.get_ready():
+            rounds.append([path for path in ready if path in waits_for])
+            order.done(*ready)
+        return rounds
 
     def _torn_directories(self) -> set[str]:
         """The sources and targets for which one rename would not do, because entries come or go by themselves."""
@@ -136,7 +132,7 @@ class Move:
         for source, target in self._targets.items():
             (source_parent, source_name), (target_parent, target_name) = map(posixpath.split, (source, target))
             if source_name != target_name or self._targets.get(source_parent) != target_parent:
-                torn.update(_ancestors(source), _ancestors(target))
+                torn.update(ancestors(source), ancestors(target))
         return torn
 
     def _rename(self, source: str, target: str) -> bool:

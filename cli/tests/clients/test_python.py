@@ -283,3 +283,50 @@ def test_snapshots_and_the_feed(cluster, fs, far, root):
     assert "for-python" in fs.snapshots()
     with pytest.raises(OSError, match="Read-only"):
         past.touch(f"{root}/x")
+
+
+@pytest.mark.parametrize("operation", ["put", "get", "copy", "mv", "rm", "cat", "pipe", "find"])
+def test_calls_for_many_files_overlap(fs, root, tmp_path, monkeypatch, operation):
+    """No call for a single file returns until another has begun."""
+    contents = {f"{root}/from/{number}/file-{number}": b"%d" % number for number in range(8)}
+    fs.pipe(contents)
+    fs.get(f"{root}/from", str(tmp_path / "local"), recursive=True)
+    single, work = {
+        "put": ("put_file", lambda: fs.put(str(tmp_path / "local"), f"{root}/to", recursive=True)),
+        "get": ("get_file", lambda: fs.get(f"{root}/from", str(tmp_path / "again"), recursive=True)),
+        "copy": ("cp_file", lambda: fs.copy(f"{root}/from", f"{root}/to", recursive=True)),
+        "mv": ("_make_parent", lambda: fs.mv(list(contents), f"{root}/to/")),
+        "rm": ("rm_file", lambda: fs.rm(f"{root}/from", recursive=True)),
+        "cat": ("cat_file", lambda: fs.cat(list(contents))),
+        "pipe": ("pipe_file", lambda: fs.pipe(contents)),
+        "find": ("ls", lambda: fs.find(f"{root}/from")),
+    }[operation]
+    original, pair, met = getattr(fs, single), threading.Barrier(2), []
+
+    def meeting(path, *arguments, **options):
+        if path[-1].isdigit():
+            met.append(pair.wait(PATIENCE))
+        return original(path, *arguments, **options)
+
+    monkeypatch.setattr(fs, single, meeting)
+    work()
+    assert len(met) >= len(contents)
+
+
+def test_copies_that_depend_on_each_other_keep_their_order(fs, root):
+    names = [f"{root}/{number}" for number in range(20)]
+    fs.pipe({name: name.encode() for name in names})
+    fs.copy(names[:-1], names[1:])
+    assert set(fs.cat(names).values()) == {names[0].encode()}
+
+
+def test_transfer_of_many_files_reports_its_progress_and_its_first_error(fs, root, tmp_path):
+    names = [f"{root}/{number}" for number in range(10)]
+    fs.pipe(dict.fromkeys(names, b"content"))
+    progress = fsspec.callbacks.Callback()
+    fs.get(names, f"{tmp_path}/", callback=progress)
+    assert (progress.size, progress.value) == (10, 10)
+
+    fs.rm(names[3:5])
+    with pytest.raises(FileNotFoundError, match=names[3]):
+        fs.get(names, [f"{tmp_path}/again-{number}" for number in range(10)])
