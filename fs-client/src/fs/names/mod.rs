@@ -1,6 +1,7 @@
 //! Lookups, listings and changes of names.
 
 mod borders;
+mod catch_up;
 mod dirs;
 pub(super) mod entries;
 pub(super) mod facts;

@@ -18,6 +18,7 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
 use super::Names;
+use super::catch_up::CatchUp;
 use super::facts::Facts;
 use crate::config::Consistency;
 use crate::errno::Errno;
@@ -30,15 +31,6 @@ const NAMES_MAX: usize = 64;
 const THREADS_MAX: usize = 4096;
 
 pub(super) type CatchUps = Mutex<HashMap<GroupId, Arc<CatchUp>>>;
-
-/// Lets concurrent callers share one linearizable read of a group.
-#[derive(Default)]
-pub(super) struct CatchUp {
-    /// When the latest successful read was sent.
-    sent: Mutex<Option<Instant>>,
-    /// Held while a read is under way, so that one runs at a time.
-    turn: tokio::sync::Mutex<()>,
-}
 
 /// Each thread's lookups since its last open.
 #[derive(Debug, Default)]
@@ -268,24 +260,15 @@ impl Names<'_> {
             return Ok(());
         }
         let group = self.state.catch_ups.lock().entry(node.home).or_default().clone();
-        let has_caught_up = || group.sent.lock().is_some_and(|sent| sent > since);
-        if has_caught_up() {
+        if group.has_passed(since) {
             return Ok(());
         }
         // Any linearizable read will do, because only its effect on the mount's clock matters.
-        let asking = async {
-            let (_turn, now) = (group.turn.lock().await, Instant::now());
-            if !has_caught_up() {
-                let _ = self
-                    .fs
-                    .volume
-                    .read_newest(node.home, ReadOp::Usage)
-                    .await
-                    .map_err(|error| log_errno(&error))?;
-                *group.sent.lock() = Some(now);
-            }
-            Ok(())
+        let read = async {
+            let answer = self.fs.volume.read_newest(node.home, ReadOp::Usage).await;
+            answer.map(drop).map_err(|error| log_errno(&error))
         };
+        let asking = group.pass(since, read);
         // The time in the queue counts towards the deadline.
         crate::waiting::awaited(Instant::now(), asking).await
     }

@@ -2,17 +2,21 @@
 //!
 //! A small file stays in memory, and one update creates it with its content and name. Any other is written to a
 //! *nameless* file, as with `O_TMPFILE`, by the ordinary flushes. Those bound its memory, and commit its blobs before
-//! the collector could refuse references to them as too old.
+//! the collector could refuse references to them as too old. A copy that only refers to other files' blobs needs no
+//! nameless file either, if one update can hold all those references.
 //!
 //! A `Safeguard` is a check that is always on, except in simulations that must prove that they notice its absence.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::wire::op::{Change, SetAttr, XattrCondition};
 use metadata::wire::publish::{FinalAttributes, NewContent, Published};
+use metadata::wire::subvolume::Label;
 use metadata::wire::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
+use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
@@ -40,6 +44,8 @@ pub struct Unpublished {
     small: Vec<u8>,
     /// The share of the mount's memory for small files that `small` takes.
     room: Option<OwnedSemaphorePermit>,
+    /// The whole content instead of `small`, until there is a nameless file.
+    deferred: Option<Box<DeferredShares>>,
     nameless: Option<Arc<OpenFile>>,
     /// False during each call, and for ever if that fails or is cancelled: the content may then have a gap.
     is_usable: bool,
@@ -54,6 +60,23 @@ pub struct SharedRange {
     pub file: Attr,
     pub range: Range<u64>,
     pub to: u64,
+}
+
+/// Content that consists of other files' blobs, which the publishing update can share by itself.
+#[derive(Debug)]
+struct DeferredShares {
+    sources: Vec<SharedRange>,
+    changes: Vec<Change>,
+    /// The group and subvolume of the sources, in which alone their blobs can be shared.
+    home: GroupId,
+    label: Label,
+}
+
+impl DeferredShares {
+    /// A policy with `sync` needs the copies before the commit, which only a nameless file's flush makes.
+    fn fit_into(&self, dir: &Attr) -> bool {
+        dir.home == self.home && dir.label() == self.label && !dir.waits_for_copies()
+    }
 }
 
 impl Writes<'_> {
@@ -71,6 +94,7 @@ impl Writes<'_> {
             entry,
             small: Vec::new(),
             room: None,
+            deferred: None,
             nameless: None,
             is_usable: true,
             runtime,
@@ -100,7 +124,7 @@ impl Unpublished {
 
     /// Appends to the content in memory. False if the file is no longer small, or the mount has no room for it.
     fn keep_in_memory(&mut self, bytes: &[u8]) -> bool {
-        if self.nameless.is_some() || self.small.len() + bytes.len() > SMALL_BYTES_MAX {
+        if self.nameless.is_some() || self.deferred.is_some() || self.small.len() + bytes.len() > SMALL_BYTES_MAX {
             return false;
         }
         let Ok(mut room) = self
@@ -157,7 +181,24 @@ impl Unpublished {
             .clone();
         let (small, _room) = (std::mem::take(&mut self.small), self.room.take());
         self.write_through(&file, 0, &small).await?;
+        if let Some(deferred) = self.deferred.take()
+            && let Err(errno) = Box::pin(self.share_into(&file, &deferred.sources)).await
+        {
+            // Here too the call can be repeated, with another nameless file.
+            self.close_nameless();
+            self.deferred = Some(deferred);
+            self.is_usable = true;
+            return Err(errno);
+        }
         Ok(file)
+    }
+
+    fn close_nameless(&mut self) {
+        if let Some(file) = self.nameless.take() {
+            let _context = self.runtime.enter();
+            // This releases the file even if it has got a name, because it may have lost that again already.
+            self.fs.close_handle(file.ino);
+        }
     }
 
     /// Replaces a directory that was removed. The call that has failed with `ENOENT` can then be repeated.
@@ -198,9 +239,75 @@ impl Unpublished {
             _ => self.begin_call()?,
         }
         let file = self.nameless().await?;
+        self.share_into(&file, &sources).await?;
+        self.is_usable = true;
+        Ok(())
+    }
+
+    /// As [`Unpublished::share`], for all of the content, right before the file is published. That may then fail with
+    /// `ESTALE` if a source has changed.
+    pub async fn share_all(&mut self, sources: &[SharedRange]) -> FsResult<()> {
+        let is_empty = self.nameless.is_none() && self.deferred.is_none() && self.small.is_empty();
+        if is_empty && let Some(deferred) = self.defer(sources).await? {
+            self.deferred = Some(Box::new(deferred));
+            return Ok(());
+        }
+        self.share(sources).await
+    }
+
+    /// `None` unless one update can share all of the sources.
+    async fn defer(&self, sources: &[SharedRange]) -> FsResult<Option<DeferredShares>> {
+        let is_in_blobs = |source: &SharedRange| {
+            source.file.home == self.near.home
+                && source.file.size > self.fs.limits.inline_bytes_max.into()
+                && !source.range.is_empty()
+                && source.to.saturating_add(source.range.end - source.range.start) <= FILE_BYTES_MAX
+        };
+        if sources.is_empty() || sources.len() > SOURCES_AT_ONCE || !sources.iter().all(is_in_blobs) {
+            return Ok(None);
+        }
+        let label = self.fs.label(self.near).await?;
+        let reads = self.fs.reads();
+        let maps = sources
+            .iter()
+            .map(|source| reads.map(source.file.node(), source.range.start, source.range.end, false));
+
+        let mut changes = Vec::new();
+        for (SharedRange { file, range, to }, map) in sources.iter().zip(futures::future::try_join_all(maps).await?) {
+            let is_current = map.attr.home == file.home && map.attr.data_version == file.data_version;
+            if !is_current || !map.covers(range.start, range.end) || range.end > map.attr.size {
+                return Ok(None);
+            }
+            match self
+                .fs
+                .writes()
+                .shared_changes(&map, label, range.start, range.end, *to)
+            {
+                Some((more, len)) if len == range.end - range.start => changes.extend(more),
+                _ => return Ok(None),
+            }
+        }
+
+        // A hole at the end would not lengthen the file, and an imported slice must be fetched before the file is named.
+        let is_own_blob =
+            |change: &Change| matches!(change, Change::Blob { source, .. } if source.blob.slice().is_none());
+        let fits = changes.len() <= self.fs.limits.changes_max && changes.iter().all(is_own_blob);
+        // A tenant cannot tell slices from other blobs.
+        if !fits || self.fs.tenancy.is_some() {
+            return Ok(None);
+        }
+        Ok(Some(DeferredShares {
+            sources: sources.to_vec(),
+            changes,
+            home: self.near.home,
+            label,
+        }))
+    }
+
+    async fn share_into(&self, file: &Arc<OpenFile>, sources: &[SharedRange]) -> FsResult<()> {
         for sources in sources.chunks(SOURCES_AT_ONCE) {
             // Share what one request per source shows, and leave the rest to `copy_range`.
-            let shared = self.share_first_extents(&file, sources).await?;
+            let shared = self.share_first_extents(file, sources).await?;
             for (
                 SharedRange {
                     file: source,
@@ -215,7 +322,7 @@ impl Unpublished {
                     match self
                         .fs
                         .writes()
-                        .copy_range(from, (&file, to + done), left, false)
+                        .copy_range(from, (file, to + done), left, false)
                         .await?
                     {
                         0 => return Err(Errno::ESTALE),
@@ -225,7 +332,6 @@ impl Unpublished {
                 self.fs.reads().check_unchanged(source).await?;
             }
         }
-        self.is_usable = true;
         Ok(())
     }
 
@@ -283,7 +389,7 @@ impl Unpublished {
             ..attributes.clone()
         };
         let mut outcome = Publication::NeedsNameless;
-        if self.nameless.is_none() {
+        if self.nameless.is_none() && self.deferred.as_ref().is_none_or(|shares| shares.fit_into(parent)) {
             outcome = self.publish_small(parent, name, condition, attributes).await?;
         }
         if let Publication::NeedsNameless = outcome {
@@ -306,7 +412,7 @@ impl Unpublished {
         }
     }
 
-    /// Creates the file from the content in memory, and names it, in one update.
+    /// Creates the file from the content in memory or the deferred shares, and names it, in one update.
     async fn publish_small(
         &self,
         parent: &Attr,
@@ -318,6 +424,7 @@ impl Unpublished {
         self.fs.traffic.note_written(bytes.len());
         let mut holders = Holders::new();
         let (changes, blob) = match len {
+            _ if let Some(deferred) = &self.deferred => (deferred.changes.clone(), None),
             0 => (Vec::new(), None),
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
             _ => {
@@ -352,7 +459,13 @@ impl Unpublished {
             .await?;
         match &outcome {
             Publication::Done(attr) if attr.waits_for_copies() => {
-                let blobs = blob.map(|range| (range.blob, holders)).into_iter().collect();
+                let mut blobs = BTreeMap::from_iter(blob.map(|range| (range.blob, holders)));
+                // The directory has got its policy only just now, so shared blobs may lack their copies too.
+                for change in self.deferred.iter().flat_map(|deferred| &deferred.changes) {
+                    if let Change::Blob { source, .. } = change {
+                        blobs.insert(source.blob.clone(), Holders::new());
+                    }
+                }
                 Box::pin(self.fs.writes().await_copies(attr.node(), &blobs)).await?;
             }
             Publication::Done(_) => {}
@@ -453,10 +566,6 @@ impl Unpublished {
 
 impl Drop for Unpublished {
     fn drop(&mut self) {
-        if let Some(file) = self.nameless.take() {
-            let _context = self.runtime.enter();
-            // This releases the file even if it has got a name, because it may have lost that again already.
-            self.fs.close_handle(file.ino);
-        }
+        self.close_nameless();
     }
 }

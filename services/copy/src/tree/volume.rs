@@ -465,6 +465,6 @@ impl Writer for NewFile {
                 to: range.start,
             })
             .collect();
-        Ok(self.file.share(&ranges).await.map(|()| true)?)
+        Ok(self.file.share_all(&ranges).await.map(|()| true)?)
     }
 }

@@ -147,7 +147,7 @@ pub async fn upload_part_copy(view: View, request: S3Request<UploadPartCopyInput
 
     let mut draft = bucket.draft_part(&upload)?;
     draft
-        .share(&[SharedRange {
+        .share_all(&[SharedRange {
             file: source.object.attr.clone(),
             range,
             to: 0,

@@ -136,7 +136,7 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
     } else {
         let mut draft = bucket.draft(&key).await?;
         draft
-            .share(&[SharedRange {
+            .share_all(&[SharedRange {
                 file: source.object.attr.clone(),
                 range: 0..size,
                 to: 0,

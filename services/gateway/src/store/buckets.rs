@@ -357,8 +357,9 @@ impl View {
         }
         let parent = self.parent_to_change(name).await?;
         let root = self
-            .make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()), None)
-            .await?;
+            .make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()))
+            .await?
+            .dir;
         Ok(Some(Bucket {
             view: self.clone(),
             name: name.into(),

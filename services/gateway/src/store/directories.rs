@@ -13,7 +13,14 @@ use metadata::wire::publish::stamp;
 
 use super::buckets::{Bucket, View};
 use super::object::{Record, XATTR};
-use crate::error::{Result, obstacle};
+use crate::error::{Error, Result, obstacle};
+
+/// A directory that a request has needed.
+pub(super) struct Made {
+    pub dir: Attr,
+    /// The request has created it, so it has no record yet.
+    is_new: bool,
+}
 
 impl View {
     /// Stores an inode's record. With `XattrCondition::Create`, an existing record stays, and that is no error.
@@ -30,9 +37,8 @@ impl View {
         }
     }
 
-    /// Creates a directory, or returns the existing one as it is. A new one gets `record`, unless another request sets
-    /// one first.
-    pub(super) async fn make_directory(&self, parent: &Attr, name: &Bytes, record: Option<&Record>) -> Result<Attr> {
+    /// Creates a directory, or returns the existing one as it is.
+    pub(super) async fn make_directory(&self, parent: &Attr, name: &Bytes) -> Result<Made> {
         match self
             .names()
             .create(
@@ -42,14 +48,10 @@ impl View {
             )
             .await?
         {
-            CreateOutcome::New(dir) => {
-                if let Some(record) = record {
-                    self.set_record(&dir, record, XattrCondition::Create).await?;
-                }
-                Ok(dir)
-            }
+            CreateOutcome::New(dir) => Ok(Made { dir, is_new: true }),
             CreateOutcome::Taken(node) if node.kind == FileKind::Directory => {
-                Ok(Attr::clone(&*self.client().fs().attrs().attr(node).await?))
+                let dir = Attr::clone(&*self.client().fs().attrs().attr(node).await?);
+                Ok(Made { dir, is_new: false })
             }
             CreateOutcome::Taken(node) => Err(obstacle(
                 &String::from_utf8_lossy(name),
@@ -59,6 +61,24 @@ impl View {
                     "a file"
                 },
             )),
+        }
+    }
+
+    /// Awaits `work` in a directory. A new one is marked as implicit meanwhile, unless another request sets a record
+    /// first. Overlapping the two saves a round trip for each directory of a key.
+    pub(super) async fn while_marking<T>(&self, made: &Made, work: impl Future<Output = Result<T>>) -> Result<T> {
+        if !made.is_new {
+            return work.await;
+        }
+        let record = Record {
+            implicit: true,
+            ..Record::default()
+        };
+        let (marked, done) = tokio::join!(self.set_record(&made.dir, &record, XattrCondition::Create), work);
+        match marked {
+            // A directory that has been removed again needs no mark.
+            Ok(()) | Err(Error::File(Errno::ENOENT | Errno::ESTALE)) => done,
+            Err(error) => Err(error),
         }
     }
 
@@ -113,21 +133,19 @@ impl View {
 }
 
 impl Bucket {
-    /// Creates the missing directories of a path as implicit ones, and returns the last. Fails with `ENOENT` or
-    /// `ESTALE` if another request removes one meanwhile.
-    pub(super) async fn make_directories(&self, names: &[Bytes]) -> Result<Attr> {
+    /// Creates the missing directories of a path as implicit ones, and returns the last, which the caller must pass to
+    /// [`View::while_marking`]. Fails with `ENOENT` or `ESTALE` if another request removes one meanwhile.
+    pub(super) async fn make_directories(&self, names: &[Bytes]) -> Result<Made> {
         let mut chain = self.descend(names).await?;
-        let (mut dir, record) = (
-            chain.swap_remove(chain.len() - 1),
-            Record {
-                implicit: true,
-                ..Record::default()
-            },
-        );
+        let mut last = Made {
+            dir: chain.swap_remove(chain.len() - 1),
+            is_new: false,
+        };
         for name in &names[chain.len()..] {
-            dir = self.view.make_directory(&dir, name, Some(&record)).await?;
+            let making = self.view.make_directory(&last.dir, name);
+            last = self.view.while_marking(&last, making).await?;
         }
-        Ok(dir)
+        Ok(last)
     }
 
     /// Removes the directories of a path that no key needs, from the deepest up.

@@ -112,7 +112,10 @@ impl View {
     /// Makes an upload's directory, in the group of `near`, the deepest existing directory above the object. Without
     /// `near` it makes a pointer.
     async fn make_upload(&self, top: &Attr, name: &Bytes, near: Option<&Attr>, record: &Record) -> Result {
-        let parent = self.make_directory(top, &DIRECTORY, None).await?;
+        let parent = match self.uploads_directory(top).await? {
+            Some(parent) => parent,
+            None => self.make_directory(top, &DIRECTORY).await?.dir,
+        };
         if parent.size >= UPLOADS_MAX {
             refuse!(
                 SlowDown,
@@ -194,7 +197,15 @@ impl View {
             let removals = futures::stream::iter(self.entries(&upload.dir).await?).map(remove);
             removals.buffer_unordered(REQUESTS_AT_ONCE).try_collect::<()>().await?;
             if self.remove_if_empty(&upload.parent, &upload.name()).await? {
-                return self.remove_if_empty(&upload.top, &DIRECTORY).await.map(drop);
+                // The last upload to go sees an empty directory, because its own update was ordered after the others'.
+                if self
+                    .uploads_directory(&upload.top)
+                    .await?
+                    .is_some_and(|parent| parent.size == 0)
+                {
+                    self.remove_if_empty(&upload.top, &DIRECTORY).await?;
+                }
+                return Ok(());
             }
         }
         Err(Errno::ESTALE.into())

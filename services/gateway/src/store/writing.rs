@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 
 use fs_client::fs::{SharedRange, Unpublished};
 use fs_client::{Attr, Condition, Errno};
+use futures::FutureExt;
 use metadata::wire::op::{NewNode, SetAttr, XattrCondition};
 use s3s::dto::ETagCondition;
 
@@ -80,10 +81,11 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Adds ranges of existing files. Their blobs are shared where possible, and otherwise their bytes are copied.
-    pub async fn share(&mut self, sources: &[SharedRange]) -> Result {
+    /// Makes ranges of existing files the draft's whole content. Their blobs are shared where possible, and otherwise
+    /// their bytes are copied. The files must stay until the draft is published.
+    pub async fn share_all(&mut self, sources: &[SharedRange]) -> Result {
         for attempt in 1.. {
-            let Err(errno) = self.file.share(sources).await else {
+            let Err(errno) = self.file.share_all(sources).await else {
                 break;
             };
             self.recover(errno, attempt).await?;
@@ -96,7 +98,12 @@ impl Draft<'_> {
         // The largest goes first: if it does not fit, no file has been emptied yet.
         sources.sort_by_key(|source| Reverse(source.file.allocated));
         for source in &sources {
-            self.share(std::slice::from_ref(source)).await?;
+            for attempt in 1.. {
+                let Err(errno) = self.file.share(std::slice::from_ref(source)).await else {
+                    break;
+                };
+                self.recover(errno, attempt).await?;
+            }
             // The file is truncated, because a removed one would count against the quota for some more seconds.
             let empty = SetAttr {
                 size: Some(0),
@@ -145,7 +152,7 @@ impl Bucket {
     ) -> Result<Draft<'a>> {
         let mut draft = self.draft(key).await?;
         if !self.is_too_tight_for(&parts).await? {
-            return draft.share(&parts).await.map(|()| draft);
+            return draft.share_all(&parts).await.map(|()| draft);
         }
 
         // A completion that is going to be refused must leave the parts. So before they are emptied, check the
@@ -236,7 +243,8 @@ impl Bucket {
 
         let parent = self.make_directories(key.parents()).await?;
         if key.is_directory() {
-            let dir = self.view.make_directory(&parent, key.name(), None).await?;
+            let making = self.view.make_directory(&parent.dir, key.name());
+            let dir = self.view.while_marking(&parent, making).await?.dir;
             return self
                 .view
                 .set_record(&dir, record, XattrCondition::Any)
@@ -244,11 +252,9 @@ impl Bucket {
                 .map(|()| dir);
         }
 
-        match draft
-            .file
-            .publish((&parent, key.name()), condition, &record.attributes())
-            .await
-        {
+        let attributes = record.attributes();
+        let publishing = draft.file.publish((&parent.dir, key.name()), condition, &attributes);
+        match self.view.while_marking(&parent, publishing.map(Ok)).await? {
             Err(Errno::EEXIST) if must_be_new => {
                 refuse!(PreconditionFailed, "the object {:?} exists already", key.text)
             }
@@ -257,7 +263,12 @@ impl Bucket {
             // A directory has the name. If no key needs it, it is removed, and the caller tries again.
             Err(Errno::EISDIR) => {
                 self.prune(&key.names).await?;
-                match self.view.inode(&parent, key.name()).await?.filter(Object::is_directory) {
+                match self
+                    .view
+                    .inode(&parent.dir, key.name())
+                    .await?
+                    .filter(Object::is_directory)
+                {
                     Some(_) => Err(obstacle(&key.text, "a directory")),
                     None => Err(Errno::ESTALE.into()),
                 }
