@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, stream};
 use metadata::wire::types::NAME_BYTES_MAX;
 use tokio::task::JoinSet;
@@ -22,11 +23,10 @@ use tokio::task::JoinSet;
 use crate::compare::{self, Need};
 use crate::file::FileCopy;
 use crate::send_back::{Outgoing, SendBack};
-use crate::state::{Action, State, join};
+use crate::state::{Action, REMOVALS_MAX, State, join};
 use crate::tree::{Dir, Entry, Kind, TEMPORARY_PREFIX, descend};
 
 const DIRECTORIES_AT_ONCE: usize = 256;
-const REMOVALS_AT_ONCE: usize = 256;
 const COMPARISONS_AT_ONCE: usize = 64;
 /// A listing with fewer entries does not count against [`State::listings`].
 const SMALL_LISTING: usize = 1024;
@@ -468,17 +468,44 @@ impl Surplus {
 /// Removes entries of `dir`, which is at `path`. True if none of them is left.
 async fn remove_all(state: &State, dir: &Dir, path: &Bytes, entries: Vec<Entry>) -> bool {
     let (directories, files): (Vec<_>, _) = entries.into_iter().partition(Entry::is_directory);
-    let mut is_empty = true;
-    // Directories are removed one at a time, or the concurrency would multiply with each level.
-    for (entries, at_once) in [(files, REMOVALS_AT_ONCE), (directories, 1)] {
-        let mut removals = stream::iter(entries)
-            .map(|entry| remove(state, dir, join(path, &entry.name), entry))
-            .buffer_unordered(at_once);
-        while let Some(is_gone) = removals.next().await {
-            is_empty &= is_gone;
+    let of_files = stream::iter(files)
+        .map(|entry| remove(state, dir, join(path, &entry.name), entry))
+        .buffer_unordered(REMOVALS_MAX)
+        .fold(true, async |are_gone, is_gone| are_gone && is_gone);
+    let (are_files_gone, are_directories_gone) =
+        tokio::join!(of_files, remove_directories(state, dir, path, directories));
+    are_files_gone && are_directories_gone
+}
+
+/// Removes subdirectories of `dir`. True if none of them is left.
+///
+/// One at a time needs no permit, so that a deep tree cannot wait for itself. Each further one needs a permit of the whole
+/// run, or the concurrency would multiply with each level.
+async fn remove_directories(state: &State, dir: &Dir, path: &Bytes, mut waiting: Vec<Entry>) -> bool {
+    let mut running = FuturesUnordered::new();
+    let mut has_own_turn = true;
+    let mut are_gone = true;
+    loop {
+        while let Some(entry) = waiting.pop() {
+            let permit = if has_own_turn {
+                None
+            } else {
+                state.listings.try_acquire().ok()
+            };
+            if !has_own_turn && permit.is_none() {
+                waiting.push(entry);
+                break;
+            }
+            has_own_turn = false;
+            let removal = remove(state, dir, join(path, &entry.name), entry);
+            running.push(async move { (removal.await, permit) });
         }
+        let Some((is_gone, permit)) = running.next().await else {
+            return are_gone;
+        };
+        are_gone &= is_gone;
+        has_own_turn |= permit.is_none();
     }
-    is_empty
 }
 
 /// Removes an entry with all below it, except for what the filter leaves out. True if it is gone.
@@ -512,6 +539,7 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
             }
 
             if !state.options.dry_run {
+                let _turn = state.removals.acquire().await;
                 dir.remove(&entry).await?;
             }
             if state.is_posix || !entry.is_directory() {

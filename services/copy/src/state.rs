@@ -22,6 +22,8 @@ const FAILURES_LISTED_MAX: usize = 1000;
 const FAILURES_IN_A_ROW_MAX: u64 = 1000;
 /// Directories whose listings are in memory at once, not counting small ones.
 const LISTINGS_MAX: usize = 32;
+/// Entries that are being removed at once, over all directories.
+pub const REMOVALS_MAX: usize = 256;
 /// The most memory that a file is charged for its size. A larger file holds only the pieces that are being read, or the
 /// parts that are being sent.
 const FILE_KIB_MAX: u64 = 32 << 10;
@@ -112,8 +114,11 @@ pub(crate) struct State {
     pub is_posix: bool,
     /// The mount points below the target. `--delete` does not empty them.
     pub mount_points: Vec<Bytes>,
-    /// One permit for each directory that is being listed, or whose large listing is in memory.
+    /// One permit for each directory that is being listed, whose large listing is in memory, or that is being emptied beside
+    /// a sibling.
     pub listings: Semaphore,
+    /// One permit for each entry that is being removed.
+    pub removals: Semaphore,
     /// By directory, the names with a backslash that were written to a bucket. Some stores turn it into a slash.
     pub doubtful: Mutex<BTreeMap<Bytes, BTreeSet<Bytes>>>,
     /// For each source file with several names, the name in the target to which the others are linked.
@@ -154,6 +159,7 @@ impl State {
             is_posix,
             mount_points,
             listings: Semaphore::new(LISTINGS_MAX),
+            removals: Semaphore::new(REMOVALS_MAX),
             doubtful: Mutex::default(),
             linked: Mutex::default(),
             claimed: Mutex::default(),

@@ -4,8 +4,7 @@
 //! keeps every *moment* (a consistent state of all groups). The removals of one `rm -r` are folded into one item, with
 //! a second from which the whole tree can be restored.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -13,6 +12,7 @@ use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Bytes, Change, ChangeKind, Client, Errno, Error, FileKind, GroupId, Removal};
+use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::history::Bookmark;
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -26,6 +26,7 @@ use super::{of_group, snapshots};
 const PAUSE_SECONDS_MAX: u32 = 10;
 /// The window slides while the trash is read, so further attempts leave out this much of its beginning.
 const MARGINS_SECONDS: [u64; 4] = [0, 5, 60, 1800];
+const READS_AT_ONCE: usize = 128;
 
 /// The changes of a path from one state to another, or to the present.
 pub async fn diff(
@@ -150,14 +151,13 @@ pub async fn trash(
             Err(Error::Posix(Errno::ESTALE)) => continue,
             found => found.map_err(|error| path_failure(path, error))?,
         };
-        let (mut seconds, mut timed) = (BTreeMap::new(), Vec::new());
-        for removal in removals {
-            let second = match seconds.entry(removal.moment) {
-                Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(new) => *new.insert(second_before(client, removal.moment).await?),
-            };
-            timed.push((second, removal));
-        }
+        let moments = BTreeSet::from_iter(removals.iter().map(|removal| removal.moment));
+        let seconds: BTreeMap<Moment, u32> = stream::iter(moments)
+            .map(|moment| async move { Result::<_>::Ok((moment, second_before(client, moment).await?)) })
+            .buffer_unordered(READS_AT_ONCE)
+            .try_collect()
+            .await?;
+        let timed = Vec::from_iter(removals.into_iter().map(|removal| (seconds[&removal.moment], removal)));
         let is_continued =
             async |dir: &Bytes, seconds| has_only_lost_names(client, dir, seconds, &without, &counter).await;
         return Ok((fold(timed, is_continued).await?, silent));
@@ -210,25 +210,32 @@ async fn has_only_lost_names(
     let (Ok(from), Ok(to)) = moments else { return Ok(false) };
     let dir = [b"/", &dir[..]].concat();
     let compared = async {
-        for change in client
+        let changes = client
             .changes(&dir, (from, to), without, &|| counter.advance(1))
-            .await?
-        {
-            let is_removal = match (change.kind, change.file_kind) {
-                (ChangeKind::Removed, _) => true,
-                // A removal changes its directory's time, so compare the other attributes. Reading them could need a
-                // group that does not answer, so they count as unchanged if there is such a group.
-                (ChangeKind::Attributes, FileKind::Directory) => {
-                    let path = [&dir[..], b"/", &change.path].concat();
-                    !without.is_empty() || settings(client, &path, from).await? == settings(client, &path, to).await?
-                }
-                _ => false,
-            };
-            if !is_removal {
-                return Ok(false);
+            .await?;
+        let mut touched = Vec::new();
+        for change in changes {
+            match (change.kind, change.file_kind) {
+                (ChangeKind::Removed, _) => {}
+                (ChangeKind::Attributes, FileKind::Directory) => touched.push([&dir[..], b"/", &change.path].concat()),
+                _ => return Ok(false),
             }
         }
-        Ok(true)
+
+        // A removal changes its directory's time, so compare the other attributes. Reading them could need a group that
+        // does not answer, so they count as unchanged if there is such a group.
+        if !without.is_empty() {
+            return Ok(true);
+        }
+        let has_same_settings = |path: Vec<u8>| async move {
+            let (before, after) = tokio::try_join!(settings(client, &path, from), settings(client, &path, to))?;
+            Ok(before == after)
+        };
+        stream::iter(touched)
+            .map(has_same_settings)
+            .buffer_unordered(READS_AT_ONCE)
+            .try_all(std::future::ready)
+            .await
     };
     match compared.await {
         Err(Error::Posix(Errno::ESTALE)) => Ok(false),

@@ -23,6 +23,7 @@ use fs_client::connect::{client_failure, path_failure};
 use fs_client::fs::{CreateOutcome, NewEntry, Visit, Walk};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
 use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use health::names::directory_path;
 
 use metadata::wire::op::{FsOp, NewNode};
@@ -290,12 +291,16 @@ pub(crate) async fn remove_tree(
         Err(Errno::ENOENT) => return Ok(()),
         found => found?.node(),
     };
-    let directories = &std::cell::RefCell::new(Vec::new());
+    // Each directory with its parent, by their depth.
+    let levels = &std::cell::RefCell::new(BTreeMap::<usize, Vec<(NodeRef, Bytes)>>::new());
     let remove = |visit: Visit<NodeRef>| async move {
         if visit.node.kind == FileKind::Directory {
-            directories
+            let name = if visit.depth == 0 { name.clone() } else { visit.name };
+            levels
                 .borrow_mut()
-                .push((visit.above, if visit.depth == 0 { name.clone() } else { visit.name }));
+                .entry(visit.depth)
+                .or_default()
+                .push((visit.above, name));
             return Ok(Some(visit.node));
         }
         // `false` makes this an unlink, not an rmdir.
@@ -310,10 +315,14 @@ pub(crate) async fn remove_tree(
         .await
         .map_err(|error| Errno::from(&error))?;
 
-    // A directory was recorded before those in it, so the reverse order removes each one when it is empty.
-    for (parent, name) in directories.take().iter().rev() {
-        names.remove_subvolume(*parent, name).await?;
-        counter.advance(1);
+    // From the deepest level up, each directory is empty when its turn comes.
+    for level in levels.take().into_values().rev() {
+        stream::iter(level)
+            .map(|(parent, name)| async move { names.remove_subvolume(parent, &name).await })
+            .buffer_unordered(Walk::ALL.at_once)
+            .inspect_ok(|()| counter.advance(1))
+            .try_collect::<()>()
+            .await?;
     }
     Ok(())
 }
