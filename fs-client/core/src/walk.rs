@@ -16,6 +16,7 @@ use metadata::wire::footprint::{key_dirent, key_inode};
 use metadata::wire::read::ListEntry;
 use metadata::wire::types::{Dirent, InodeId, NodeRef};
 use multicast::command::Key;
+use multicast::ids::GroupId;
 
 /// Entries that are prefetched together. More would save round trips, and waste more if the program stops early.
 const CHUNK_ENTRIES: usize = 256;
@@ -48,6 +49,8 @@ pub struct Chunk {
     pub after: u64,
     /// Names with their inodes.
     pub entries: Vec<(Bytes, Dirent)>,
+    /// The entries' sizes, if they belong to a past state. Those never change, and the cache does not have them.
+    pub past_sizes: BTreeMap<InodeId, u64>,
 }
 
 impl Chunk {
@@ -106,12 +109,20 @@ impl WalkDetector {
         let mut first = None;
         for entries in entries.chunks(CHUNK_ENTRIES) {
             let after = entries[0].cookie.saturating_sub(1);
+            let attrs = entries.iter().filter_map(|entry| entry.attr.as_deref());
+            let of_past = attrs.filter(|attr| attr.home == GroupId::RESERVED);
+            let past_sizes = of_past.map(|attr| (attr.ino, attr.size)).collect();
             // Copies, because a name keeps its reply's whole frame alive.
             let entries = entries
                 .iter()
                 .map(|entry| (Bytes::copy_from_slice(&entry.name), entry.dirent))
                 .collect();
-            let chunk = Arc::new(Chunk { dir, after, entries });
+            let chunk = Arc::new(Chunk {
+                dir,
+                after,
+                entries,
+                past_sizes,
+            });
             let number = self.dropped + self.chunks.len();
             self.numbers.extend(chunk.keys().map(|key| (key, number)));
             self.entries += chunk.entries.len();
@@ -228,7 +239,6 @@ impl WalkDetector {
 #[cfg(test)]
 mod tests {
     use metadata::wire::types::FileKind;
-    use multicast::ids::GroupId;
 
     use super::*;
 

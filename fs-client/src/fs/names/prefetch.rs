@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use client_core::content::Source;
+use client_core::content::{FileMap, Source};
 use client_core::walk::{Chunk, Demand, WalkDetector};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
@@ -88,7 +88,8 @@ impl Names<'_> {
     /// Before a lookup: if the cache cannot answer it and it is part of a walk, lists a page from the name's chunk
     /// on, with attributes. Waits for that, or the next lookups would miss, too.
     pub async fn prefetch_for_lookup(self, dir: InodeId, name: &[u8]) {
-        if self.lookup_cached(dir, name).is_some() {
+        // The listing of a past directory has answered its lookups for good.
+        if crate::is_past(dir) || self.lookup_cached(dir, name).is_some() {
             return;
         }
         let missed = self
@@ -145,9 +146,9 @@ impl Names<'_> {
             let ino = node.ino;
             // An inode of another group has no size here, and is left out: its region may be far away or cut off.
             let size_up_to = |max| {
-                cache
-                    .attr_hint(home, ino)
-                    .map(|attr| attr.size)
+                let cached = cache.attr_hint(home, ino).map(|attr| attr.size);
+                cached
+                    .or(chunk.past_sizes.get(&ino).copied())
                     .filter(|size| *size <= max)
             };
             match (demand, node.kind) {
@@ -181,8 +182,13 @@ impl Names<'_> {
                     // A directory's size is the number of its entries.
                     let Some(entries) = size_up_to(room) else { continue };
                     room -= entries;
-                    // The node reserves memory for as many entries as a request allows.
-                    let limit = (entries as u32 + SPARE_ENTRIES).min(PAGE_ENTRIES);
+                    // The node reserves memory for as many entries as a request allows. But an answer about the past
+                    // serves only the very same request.
+                    let limit = if crate::is_past(ino) {
+                        PAGE_ENTRIES
+                    } else {
+                        (entries as u32 + SPARE_ENTRIES).min(PAGE_ENTRIES)
+                    };
                     self.spawn_prefetch(
                         *node,
                         ReadOp::ReadDir {
@@ -207,7 +213,12 @@ impl Names<'_> {
             let _permit = fs.names.prefetcher.permits.acquire().await;
             let entries = match fs.volume.read(node.home, op).await {
                 Ok(Ok(ReadAnswer::Entries { entries, .. })) => entries,
-                Ok(Ok(ReadAnswer::Content { .. })) => return fs.names().prefetch_blobs(node, blob_bytes),
+                Ok(Ok(ReadAnswer::Content { attr, content })) => {
+                    if let Some(map) = FileMap::new(*attr, content, 0, STRETCH_BYTES) {
+                        fs.names().prefetch_blobs(&map, blob_bytes);
+                    }
+                    return;
+                }
                 _ => return,
             };
 
@@ -232,11 +243,9 @@ impl Names<'_> {
         }));
     }
 
-    /// Starts fetching those blobs of a file's cached extent map that fit into `room` bytes.
-    fn prefetch_blobs(self, file: NodeRef, mut room: u64) {
-        let (Some(blobs), Some(map)) = (&self.fs.blobs, self.fs.volume.cache().map(file.home, file.ino)) else {
-            return;
-        };
+    /// Starts fetching those blobs of a file that fit into `room` bytes.
+    fn prefetch_blobs(self, map: &FileMap, mut room: u64) {
+        let Some(blobs) = &self.fs.blobs else { return };
         for piece in map.pieces_behind(0) {
             let Source::Blob(range) = &piece.source else { continue };
             let Some(left) = room.checked_sub(u64::from(range.blob.len_bytes)) else {
