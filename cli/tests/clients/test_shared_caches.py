@@ -95,6 +95,17 @@ def test_mounts_that_load_one_file_at_once_fetch_it_once(cluster, reader):
     eventually("the mounts to be forgotten", lambda: not listed(cluster))
 
 
+def test_later_mount_fetches_nothing_that_its_neighbour_has(cluster):
+    """It becomes the supplier of half of the blobs."""
+    path, content = new_file(cluster, 64 * MIB)
+    with sharing(cluster, 1) as [first]:
+        assert first.file(path).read_bytes() == content
+        run(BINARY, "warmup", first.file(path))
+        with sharing(cluster, 1) as [later]:
+            assert later.file(path).read_bytes() == content
+            assert later.fetched() == 0
+
+
 def test_mounts_with_little_memory_do_not_wait_for_each_other(cluster):
     files = [new_file(cluster, 8 * MIB) for _ in range(12)]
     with sharing(cluster, 2, "memory=32MiB") as mounts, ThreadPoolExecutor(12) as pool:

@@ -5,6 +5,9 @@
 //! above itself. So the best one, the blob's *supplier*, fetches it for all. Mounts whose lists of peers differ may
 //! fetch a blob twice, but a request never goes round in a circle.
 //!
+//! A mount that starts late becomes the supplier of blobs that others have fetched already. So a supplier first asks
+//! the next peers whether they have the blob. One that has it answers without asking anybody.
+//!
 //! A peer is somebody's machine, which may be busy or gone. One that is slow is bypassed, like one that is down.
 
 use std::cmp::Reverse;
@@ -12,7 +15,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use datastore::{BlobId, Trial, progress};
+use datastore::{BlobId, BlobRef, Trial, Warm, progress};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use net::Endpoint;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +28,8 @@ use super::cache_protocol::{Peer, Reply, Request};
 
 /// A read asks at most this many peers. More failures suggest that the network lets none through.
 const ATTEMPTS_MAX: usize = 3;
+/// A supplier waits this long to hear whether the next peers have a blob.
+const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A peer is slow if a request makes no progress for this long. That exceeds the time in which the peer notices a dead
 /// peer of its own.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,8 +92,11 @@ impl Peers {
     }
 
     /// The reply of the best peer that answers in time, or `None` if this mount is to fetch the blob itself.
-    pub(super) async fn ask(&self, blob: BlobId, request: &Request, trial: &Trial<'_>) -> Option<Reply> {
-        let candidates = self.list.read().above(blob);
+    pub(super) async fn ask(&self, blob: &BlobRef, request: &Request, trial: &Trial<'_>) -> Option<Reply> {
+        let mut candidates = self.list.read().above(blob.id);
+        if candidates.is_empty() {
+            candidates.extend(self.former_supplier(blob).await);
+        }
         for (id, member) in candidates.iter().take(ATTEMPTS_MAX) {
             let began = Instant::now();
             let asking = progress::timeout(STALL_TIMEOUT, member.ask(request.clone()));
@@ -103,21 +113,41 @@ impl Peers {
         }
         None
     }
+
+    /// One of the best other peers that has the blob on its disk.
+    async fn former_supplier(&self, blob: &BlobRef) -> Option<(u64, Arc<Member>)> {
+        let next = self.list.read().ranked_above(None, blob.id);
+        let inquire = |(id, member): (u64, Arc<Member>)| async move {
+            let reply = member.ask(Request::Warm(blob.clone(), Warm::Check)).await;
+            match reply {
+                Ok(Reply::Warmed(true)) => Some((id, member)),
+                _ => None,
+            }
+        };
+        let inquiries = FuturesUnordered::from_iter(next.into_iter().take(ATTEMPTS_MAX).map(inquire));
+        let mut holders = inquiries.filter_map(std::future::ready);
+        timeout(INQUIRY_TIMEOUT, holders.next()).await.ok().flatten()
+    }
 }
 
 impl List {
     /// The available peers that rank above this mount for a blob, with their ids, the best first.
     fn above(&self, blob: BlobId) -> Vec<(u64, Arc<Member>)> {
+        self.ranked_above(self.own, blob)
+    }
+
+    /// The same for the peer with the id `floor`. Without one, all available peers.
+    fn ranked_above(&self, floor: Option<u64>, blob: BlobId) -> Vec<(u64, Arc<Member>)> {
         if self.others.is_empty() {
             return Vec::new();
         }
 
         let name = blob.to_string();
         let rank = |id: u64| (xxh3_64_with_seed(name.as_bytes(), id), id);
-        let own_rank = self.own.map(rank);
+        let floor_rank = floor.map(rank);
 
         let mut ranked = Vec::from_iter(self.others.iter().map(|(peer, member)| (rank(peer.offer.id), member)));
-        ranked.retain(|(rank, member)| Some(*rank) > own_rank && member.check_available().is_ok());
+        ranked.retain(|(rank, member)| Some(*rank) > floor_rank && member.check_available().is_ok());
         ranked.sort_by_key(|(rank, _)| Reverse(*rank));
         ranked
             .into_iter()

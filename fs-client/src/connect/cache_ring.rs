@@ -164,7 +164,7 @@ impl SharedCache for Ring {
             },
             None => Request::Get(blob.clone()),
         };
-        if let Some(data) = self.peers.ask(blob.id, &request, trial).await.and_then(data_of) {
+        if let Some(data) = self.peers.ask(blob, &request, trial).await.and_then(data_of) {
             return Some(data);
         }
 

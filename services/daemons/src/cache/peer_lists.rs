@@ -4,6 +4,7 @@
 //! and each of those lists it for as long as that channel is open. The nodes send their lists after every change.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const NODES_MAX: usize = 3;
 const SUBSCRIPTIONS_MAX: usize = 256;
 /// The least time between two lists to one subscriber. When many mounts start together, one list covers several.
 const UPDATE_PAUSE: Duration = Duration::from_millis(100);
+/// The dead process of a mount that has restarted is no longer listed after this time.
+const TWIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest encoded list. It has room for `SUBSCRIPTIONS_MAX` entries of at most 100 bytes.
 const LIST_BYTES_MAX: usize = 64 << 10;
 
@@ -151,6 +154,7 @@ impl Lists {
         tokio::select! {
             _ = send_updates(&sender, listed.subscribe()) => {}
             _ = receiver.recv() => {}
+            () = warn_of_twin(&listed, sequence) => {}
         }
         listed.send_if_modified(|peers| peers.remove(&sequence).is_some());
     }
@@ -168,6 +172,25 @@ impl Lists {
         }
         Ok(())
     }
+}
+
+/// Warns if another mount keeps offering the same cache as the subscription `sequence`. Never returns.
+async fn warn_of_twin(listed: &Listed, sequence: u64) {
+    sleep(TWIN_TIMEOUT).await;
+    if let Some(address) = address_with_twin(&listed.borrow(), sequence) {
+        tracing::warn!(
+            %address,
+            "two mounts have this address and the same cache directory, as containers on two hosts may, so they share \
+             nothing; give each an address at which the others reach it, with share_cache=ADDRESS:PORT"
+        );
+    }
+    std::future::pending().await
+}
+
+fn address_with_twin(peers: &BTreeMap<u64, Peer>, sequence: u64) -> Option<IpAddr> {
+    let offer = peers.get(&sequence)?.offer;
+    let (_, twin) = peers.range(..sequence).find(|(_, other)| other.offer.id == offer.id)?;
+    Some(twin.offer.address.ip())
 }
 
 async fn send_updates(sender: &FrameSender, mut listed: watch::Receiver<BTreeMap<u64, Peer>>) -> net::Result<()> {
@@ -192,4 +215,25 @@ pub(super) fn latest_of_each<'a>(peers: impl Iterator<Item = &'a Peer>) -> Vec<P
         by_id.insert(peer.offer.id, peer);
     }
     by_id.into_values().cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use fs_client::connect::cache_protocol::Offer;
+
+    use super::*;
+
+    #[test]
+    fn later_of_two_mounts_with_one_id_has_a_twin() {
+        let address = SocketAddr::from(([172, 17, 0, 2], 4600));
+        let peer = |id| Peer {
+            client: "eu".into(),
+            offer: Offer { id, address },
+        };
+        let peers = BTreeMap::from([(1, peer(7)), (2, peer(8)), (3, peer(7))]);
+        let twins = [1, 2, 3].map(|sequence| address_with_twin(&peers, sequence));
+        assert_eq!(twins, [None, None, Some(address.ip())]);
+    }
 }

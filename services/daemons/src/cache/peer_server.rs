@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::config::Cluster;
 use datastore::progress::{self, Progress};
-use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlobStore};
+use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlobStore, Warm};
 use fs_client::connect::cache_peers::Peers;
 use fs_client::connect::cache_protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, VERSION};
 use net::{Incoming, PeerName, Role, codec};
@@ -102,6 +102,9 @@ impl PeerServer {
         let is_allowed = may_share(&self.cluster.borrow(), peer, self.store.local());
         match request {
             Request::Status => Ok((Reply::Status(self.counted.usage()), Held::Nothing)),
+            Request::Warm(blob, Warm::Check) if is_allowed => {
+                Ok((Reply::Warmed(self.counted.has(&blob)), Held::Nothing))
+            }
             Request::Get(blob) if is_allowed => self.get(blob).await,
             Request::GetBlocks { blob, start, end } if is_allowed => self.get_blocks(&blob, start..end).await,
             _ => Err("a mount answers only reads by the mounts of its region".into()),
