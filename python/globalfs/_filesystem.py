@@ -21,7 +21,14 @@ from ._files import READ_BUFFER_BYTES, ReadFile, TextWriteFile, WriteFile
 from ._listed import ListedTree, skip_missing
 from ._move import Move
 from ._native import Connection, NewFile, tenant_config
-from ._parallel import CALLS_AT_ONCE, Pair, Recorder, are_independent, in_parallel, transfer
+from ._parallel import (
+    CALLS_AT_ONCE,
+    Pair,
+    Recorder,
+    are_independent,
+    in_parallel,
+    transfer,
+)
 from ._session import Settings, session_for
 
 

@@ -101,11 +101,8 @@ class Move:
         fs = self._fs
         sources: dict[str, str] = {}
         for source, target in self._targets.items():
-            if source not in self._directories:
-                if (other := sources.setdefault(target, source)) != source:
-                    raise ValueError(
-                        f"mv would move both {other} and {source} to {target}: give them different targets"
-                    )
+            if source not in self._directories and (other := sources.setdefault(target, source)) != source:
+                raise ValueError(f"mv would move both {other} and {source} to {target}: give them different targets")
         for target, is_directory in zip(sources, in_parallel(fs.isdir, list(sources)), strict=True):
             if is_directory:
                 raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), target)
