@@ -55,6 +55,7 @@ usage() {
 ./x peers tunnel     measure a mount whose network drops UDP (options: ./x peers tunnel --help)
 ./x peers scale      measure checks, a new mirror and a restore on 13 million files (options: ./x peers scale --help)
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
+./x peers sweep      time each feature through each interface, near and far, per file (options: ./x peers sweep --help)
 ./x peers gateways   measure the S3 gateway, copy and the Python package (options: ./x peers gateways --help)
 ./x peers access     measure encryption, a tenant and the audit trail (options: ./x peers access --help)
 ./x peers regressions --before BINARY
@@ -379,7 +380,7 @@ peers_on_s3() { # script, options
     *" -h "* | *" --help "*) ;;
     *)
       setup_build
-      packages iproute2 redis-server curl openssl nftables
+      packages iproute2 redis-server curl openssl nftables rclone
       build_release
       build_s3_server
       ;;
@@ -389,7 +390,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | cores | fleet | updates | costs | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | cores | fleet | updates | costs | lines | tunnel | scale | history | sweep | gateways | access | regressions) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)
