@@ -7,6 +7,14 @@ nextest_version=0.9.132
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
 csi_sanity_version=5.7.0
+spark_version=4.3.0
+# What S3A and its committers need, in the versions that this Spark was built with.
+spark_jars=(
+  "org.apache.spark:spark-hadoop-cloud_2.13:$spark_version"
+  org.apache.hadoop:hadoop-aws:3.5.0
+  software.amazon.awssdk:bundle:2.35.4
+  software.amazon.s3.analyticsaccelerator:analyticsaccelerator-s3:1.3.1
+)
 
 export PATH=$tools/bin:$PATH
 export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
@@ -42,7 +50,7 @@ setup_postgres() {
   packages postgresql
 }
 
-# Debian's Go and Node.js are too old, so these two are not installed here.
+# Debian's Go, Java and Node.js are too old, so they are not installed here.
 require_program() { # program, name and version
   command -v "$1" >/dev/null && return 0
   say "these tests need $2 or later, and $1 is not on the PATH: install it"
@@ -100,6 +108,21 @@ setup_clients() {
   python3 -m venv --clear "$tools/clients"
   "$tools/clients/bin/pip" install --quiet -r $wanted
   cp $wanted "$tools/clients"
+}
+
+setup_spark() {
+  export GLOBALFS_SPARK=$tools/spark-$spark_version
+  [ ! -e "$GLOBALFS_SPARK/complete" ] || return 0
+  say "installing Spark $spark_version (once)"
+  require_program java 'Java 25'
+  require_program mvn 'Maven 3.10'
+  python3 -m venv --clear "$GLOBALFS_SPARK"
+  "$GLOBALFS_SPARK/bin/pip" install --quiet pyspark==$spark_version
+  local jar folders=("$GLOBALFS_SPARK"/lib/*/site-packages/pyspark/jars)
+  for jar in "${spark_jars[@]}"; do
+    mvn --quiet --batch-mode dependency:copy -Dartifact="$jar" -DoutputDirectory="${folders[0]}"
+  done
+  touch "$GLOBALFS_SPARK/complete"
 }
 
 # All that ./x ci needs before its slice. Its parts run side by side, and apt would not let two of them install.

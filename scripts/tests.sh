@@ -137,6 +137,7 @@ run_pytest() {
   setup_end_to_end
   setup_clients
   cargo_tool fsx "$fsx_version"
+  [ -z "${GLOBALFS_TEST_FULL:-}" ] || setup_spark
 
   # `pip install ./python` would compile the client a second time, with other features.
   local site=$CARGO_TARGET_DIR/python

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
-TOOLS = ["GLOBALFS_BINARY", "GLOBALFS_DELAYED_S3", "GLOBALFS_FSX", "GLOBALFS_NODE_MODULES"]
+TOOLS = ["GLOBALFS_BINARY", "GLOBALFS_DELAYED_S3", "GLOBALFS_FSX", "GLOBALFS_NODE_MODULES", "GLOBALFS_SPARK"]
 
 # The files that begin, in this order, so that no process is left alone with a long one at the end. Those with clusters
 # of their own come first: the shared cluster, once started, uses processor time until the session ends.
