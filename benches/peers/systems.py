@@ -3,7 +3,7 @@
 import os
 import shutil
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import protection
@@ -72,7 +72,10 @@ def globalfs(setting):
 
 
 def cephfs(setting):
-    """One monitor, one metadata server, and three BlueStore daemons that each keep a copy of everything."""
+    """One monitor and three BlueStore daemons that each keep a copy of everything, with two file systems.
+
+    Each has one metadata server. By default that answers before an update is durable; the second does not.
+    """
     folder, cluster = setting.folder, uuid.uuid4()
     config = folder / "ceph.conf"
     config.write_text(f"""[global]
@@ -92,6 +95,8 @@ mds_data = {folder}/$name
 osd_crush_chooseleaf_type = 0
 osd_pool_default_pg_autoscale_mode = off
 bluestore_block_size = {8 << 30}
+[mds.durable]
+mds_early_reply = false
 """)
 
     def ceph(*words):
@@ -110,14 +115,21 @@ bluestore_block_size = {8 << 30}
         run("ceph-osd", "--conf", config, "--id", number, "--mkfs", "--osd-uuid", disk)
         serve("osd", number)
     wait_for("Ceph's disks", lambda: "3 up" in ceph("osd", "stat"))
-    for pool in ("names", "contents"):
-        ceph("osd", "pool", "create", pool, 16)
-    ceph("fs", "new", "compared", "names", "contents")
-    (folder / "mds.a").mkdir()
-    serve("mds", "a")
-    wait_for("Ceph's metadata server", lambda: "up:active" in ceph("mds", "stat"))
     version = " ".join(run("ceph", "--version").split()[:3])
-    return mount_three(setting, "CephFS", version, lambda point: ["ceph-fuse", "--conf", config, "-f", point])
+    mounted = []
+    # A new file system gets the only metadata server that has none yet.
+    for name, column in [("early", "CephFS"), ("durable", "CephFS, no early replies")]:
+        pools = [f"{name}-names", f"{name}-contents"]
+        for pool in pools:
+            ceph("osd", "pool", "create", pool, 16)
+        ceph("fs", "new", name, *pools)
+        (folder / f"mds.{name}").mkdir()
+        serve("mds", name)
+        wait_for("Ceph's metadata server", lambda: f"{name}=up:active" in ceph("mds", "stat"))
+        (folder / name).mkdir()
+        client = ["ceph-fuse", "--conf", config, "--client_fs", name, "-f"]
+        mounted += mount_three(replace(setting, folder=folder / name), column, version, lambda point: [*client, point])
+    return mounted
 
 
 def glusterfs(setting):
