@@ -69,9 +69,10 @@ impl Checksummed {
 
     /// `range` begins with a page.
     fn crc32c_of(&self, range: Range<usize>) -> u32 {
-        let pages = self
-            .pages
-            .get_or_init(|| self.chunks_exact(PAGE_BYTES).map(checksum::crc32c).collect());
+        let pages = self.pages.get_or_init(|| {
+            let (whole_pages, _) = self.as_chunks::<PAGE_BYTES>();
+            whole_pages.iter().map(|page| checksum::crc32c(page)).collect()
+        });
         let whole_pages = range.start / PAGE_BYTES..range.end / PAGE_BYTES;
         let rest = &self[whole_pages.end * PAGE_BYTES..range.end];
 
