@@ -26,6 +26,7 @@ from ._parallel import (
     Pair,
     Recorder,
     are_independent,
+    directories_first,
     in_parallel,
     transfer,
 )
@@ -285,8 +286,10 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         plan = Recorder(self)
         AbstractFileSystem.put(plan, lpath, rpath, recursive, maxdepth=maxdepth, **kwargs)
         targets = [self._strip_protocol(target) for _, target in plan.pairs]
-        at_once = CALLS_AT_ONCE if are_independent([], targets) else 1
-        transfer(partial(self.put_file, **kwargs), plan.pairs, callback, at_once)
+        if are_independent([], targets):
+            transfer(partial(self.put_file, **kwargs), directories_first(plan.pairs), callback, CALLS_AT_ONCE)
+        else:
+            transfer(partial(self.put_file, **kwargs), [plan.pairs], callback, 1)
 
     def get(
         self,
@@ -302,14 +305,15 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         # A target may also be an open file, which several sources can share.
         targets = [os.path.abspath(target) for _, target in plan.pairs if isinstance(target, str | os.PathLike)]
         is_parallel = len(targets) == len(plan.pairs) and are_independent([], targets)
-        transfer(partial(self.get_file, **kwargs), plan.pairs, callback, CALLS_AT_ONCE if is_parallel else 1)
+        transfer(partial(self.get_file, **kwargs), [plan.pairs], callback, CALLS_AT_ONCE if is_parallel else 1)
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
         paths = self.expand_path(path, recursive, **kwargs)
         if paths == [self._strip_protocol(path)] and not isinstance(path, list):
             return self.cat_file(paths[0], **kwargs)
         handling = "raise" if on_error == "raise" else "return"
-        contents = dict(zip(paths, self.cat_ranges(paths, None, None, on_error=handling, **kwargs), strict=True))
+        start, end = kwargs.pop("start", None), kwargs.pop("end", None)
+        contents = dict(zip(paths, self.cat_ranges(paths, start, end, on_error=handling, **kwargs), strict=True))
         if on_error == "return":
             return contents
         return {name: content for name, content in contents.items() if not isinstance(content, Exception)}

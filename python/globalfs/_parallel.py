@@ -4,10 +4,12 @@ Each call takes at least a round trip. fsspec still decides which calls to make,
 records them. They then run on several threads, unless their order could change the result.
 """
 
+import contextlib
+import os
 import posixpath
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from fsspec.callbacks import Callback  # type: ignore[import, unused-ignore]
@@ -21,17 +23,40 @@ def in_parallel[Item, Result](
     work: Callable[[Item], Result], items: Sequence[Item], at_once: int = CALLS_AT_ONCE
 ) -> list[Result]:
     """The results in the order of the items. The first error is raised, and cancels the work that has not begun."""
-    if len(items) <= 1 or at_once == 1:
-        return [work(item) for item in items]
-    pool = ThreadPoolExecutor(at_once, "globalfs")
+    # The pools of `concurrent.futures` refuse work once the main thread has ended, which is when programs save their last
+    # results. So the caller works too, and any threads that can still be started help it.
+    waiting = deque(range(len(items)))
+    results: dict[int, Result] = {}
+    errors: dict[int, Exception] = {}
+
+    def work_off() -> None:
+        while True:
+            try:
+                index = waiting.popleft()
+            except IndexError:
+                return
+            try:
+                results[index] = work(items[index])
+            except Exception as error:  # noqa: BLE001
+                errors[index] = error
+                waiting.clear()
+
+    helpers: list[threading.Thread] = []
     try:
-        results = list(pool.map(work, items, buffersize=4 * at_once))
-    except BaseException as error:
-        # Ctrl-C must not wait for a region that does not answer.
-        pool.shutdown(wait=isinstance(error, Exception), cancel_futures=True)
-        raise
-    pool.shutdown()
-    return results
+        with contextlib.suppress(RuntimeError):
+            while len(waiting) > 1 and len(helpers) + 1 < at_once:
+                helper = threading.Thread(target=work_off, name="globalfs")
+                helper.start()
+                helpers.append(helper)
+        work_off()
+        for helper in helpers:
+            helper.join()
+    finally:
+        # After Ctrl-C, which does not wait for the helpers.
+        waiting.clear()
+    if errors:
+        raise errors[min(errors)]
+    return [results[index] for index in range(len(items))]
 
 
 def ancestors(path: str) -> Iterator[str]:
@@ -50,6 +75,18 @@ def are_independent(sources: Iterable[str], targets: Sequence[str]) -> bool:
         if source in written or source in made or not written.isdisjoint(ancestors(source)):
             return False
     return True
+
+
+def directories_first(pairs: Sequence[Pair]) -> list[list[Pair]]:
+    """Rounds in which each local directory is put before what it contains, which would otherwise make it on its way."""
+    levels: dict[int, list[Pair]] = {}
+    files = []
+    for source, target in pairs:
+        if os.path.isdir(source):
+            levels.setdefault(target.count("/"), []).append((source, target))
+        else:
+            files.append((source, target))
+    return [*(levels[depth] for depth in sorted(levels)), files]
 
 
 class Recorder:
@@ -97,8 +134,8 @@ class _Stoppable(Callback):  # type: ignore[misc]
         self._callback.relative_update(inc)
 
 
-def transfer(move: Callable[..., None], pairs: Sequence[Pair], callback: Any, at_once: int) -> None:
-    """Calls ``put_file`` or ``get_file`` for each pair, and reports the progress as fsspec does."""
+def transfer(move: Callable[..., None], rounds: Sequence[Sequence[Pair]], callback: Any, at_once: int) -> None:
+    """Calls ``put_file`` or ``get_file`` for each pair, round by round, and reports the progress as fsspec does."""
     has_ended, counting = threading.Event(), threading.Lock()
 
     def move_one(pair: Pair) -> None:
@@ -107,8 +144,9 @@ def transfer(move: Callable[..., None], pairs: Sequence[Pair], callback: Any, at
         with counting:
             callback.relative_update(1)
 
-    callback.set_size(len(pairs))
+    callback.set_size(sum(map(len, rounds)))
     try:
-        in_parallel(move_one, pairs, at_once)
+        for pairs in rounds:
+            in_parallel(move_one, pairs, at_once)
     finally:
         has_ended.set()

@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import pickle
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -330,3 +331,38 @@ def test_transfer_of_many_files_reports_its_progress_and_its_first_error(fs, roo
     fs.rm(names[3:5])
     with pytest.raises(FileNotFoundError, match=names[3]):
         fs.get(names, [f"{tmp_path}/again-{number}" for number in range(10)])
+
+
+LATE_PUTS = """
+import atexit, sys, threading, fsspec
+config, local, root = sys.argv[1:]
+fs = fsspec.filesystem("globalfs", config=config, region="eu")
+atexit.register(fs.put, local, f"{root}/at-exit", recursive=True)
+
+def put_late():
+    threading.main_thread().join()
+    fs.put(local, f"{root}/late", recursive=True)
+
+threading.Thread(target=put_late).start()
+"""
+
+
+def test_many_files_are_put_also_after_the_main_thread_has_ended(cluster, options, root, tmp_path):
+    for name in "abc":
+        (tmp_path / name).write_text(name)
+    assert run(sys.executable, "-c", LATE_PUTS, options["config"], tmp_path, root).stderr == ""
+    for copy in "at-exit", "late":
+        run("diff", "-r", tmp_path, cluster.mounted(f"{root}/{copy}"))
+
+
+def test_cat_of_many_files_takes_a_range(fs, root):
+    fs.pipe({f"{root}/a": b"abc", f"{root}/b": b"def"})
+    assert fs.cat(f"{root}/*", start=1, end=2) == {f"{root}/a": b"b", f"{root}/b": b"e"}
+
+
+def test_new_tree_can_be_put_exclusively(fs, root, tmp_path):
+    for number in range(20):
+        (tmp_path / f"{number}/deep/er").mkdir(parents=True)
+        (tmp_path / f"{number}/deep/er/file").touch()
+    fs.put(str(tmp_path), f"{root}/new", recursive=True, mode="create")
+    assert len(fs.find(f"{root}/new")) == 20
