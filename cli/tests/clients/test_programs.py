@@ -37,6 +37,15 @@ def test_aws_cli_syncs_copies_and_removes(gateway, bucket, files, tree, tmp_path
     assert not files().exists()
 
 
+def test_aws_cli_uploads_many_empty_files_among_others(gateway, bucket, files, tmp_path):
+    for number in range(40):
+        (tmp_path / str(number)).write_bytes(b"x" * (number % 2))
+    sync = ["aws", "--endpoint-url", gateway.endpoint, "s3", "sync", tmp_path, f"s3://{bucket}"]
+    # A misread reply is waited for until this timeout, and then fails the command, which may not try again.
+    run(*sync, "--cli-read-timeout", 30, env=os.environ | gateway.variables | {"AWS_MAX_ATTEMPTS": "1"})
+    run("diff", "-r", tmp_path, files())
+
+
 def test_javascript_sdk_works_with_its_default_settings(cluster, gateway, tmp_path):
     bucket, large = f"javascript-{next(cluster.numbers)}", os.urandom(11 * MIB + 5)
     (tmp_path / "large").write_bytes(large)

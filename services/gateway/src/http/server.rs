@@ -15,8 +15,10 @@ use cluster::error::{ErrorKind, OrKind, Result};
 use fs_client::{Client, ConnectOptions};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, CONTENT_RANGE, HeaderValue, ORIGIN};
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{
+    ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, CONTENT_LENGTH, CONTENT_RANGE, EXPECT, HeaderValue, ORIGIN,
+};
 use hyper::server::conn::http1;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -325,11 +327,18 @@ impl Shared {
     async fn answer(self: Arc<Self>, mut request: Request<Incoming>, has_room: bool) -> S3Result<HttpResponse> {
         let (began, uri, trace) = (Instant::now(), request.uri().clone(), Arc::<Trace>::default());
         request.extensions_mut().insert(trace.clone());
+        let gets_no_continue = request.headers().contains_key(EXPECT) && request.body().is_end_stream();
         let mut findings = Findings::default();
         let answered = self.pass_on(request, has_room, &trace, &mut findings).await;
         let mut response = answered.or_else(|error| S3Error::from(error).to_http_response())?;
         let operation = trace.operation.get().map_or("Unknown", String::as_str);
 
+        if gets_no_continue {
+            // `hyper` sends no `100 Continue` for an empty body. After that, botocore misreads the connection's next reply.
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         response.headers_mut().extend(findings.cors_headers);
         let request_id = format!("{:016X}", rand::random::<u64>());
         response.headers_mut().insert(
