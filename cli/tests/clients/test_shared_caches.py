@@ -106,6 +106,19 @@ def test_later_mount_fetches_nothing_that_its_neighbour_has(cluster):
             assert later.fetched() == 0
 
 
+def test_neighbour_with_a_damaged_cache_holds_up_no_later_mount(cluster):
+    path, content = new_file(cluster, 64 * MIB)
+    with sharing(cluster, 1) as [first]:
+        run(BINARY, "warmup", first.file(path))
+    for blob in [file for file in first.cache.rglob("*") if file.stat().st_size > MIB]:
+        with blob.open("r+b") as file:
+            file.write(b"damage")
+
+    with sharing(cluster, 1, machine=first.machine) as [again], sharing(cluster, 1) as [later]:
+        assert later.file(path).read_bytes() == content
+        assert not [mount for mount in (again, later) if "slow" in (mount.machine / "log").read_text()]
+
+
 def test_mounts_with_little_memory_do_not_wait_for_each_other(cluster):
     files = [new_file(cluster, 8 * MIB) for _ in range(12)]
     with sharing(cluster, 2, "memory=32MiB") as mounts, ThreadPoolExecutor(12) as pool:

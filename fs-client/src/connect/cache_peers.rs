@@ -6,7 +6,8 @@
 //! fetch a blob twice, but a request never goes round in a circle.
 //!
 //! A mount that starts late becomes the supplier of blobs that others have fetched already. So a supplier first asks
-//! the next peers whether they have the blob. One that has it answers without asking anybody.
+//! the next peers whether they have the blob. One that has it answers from its disk or not at all, so that request
+//! cannot come back.
 //!
 //! A peer is somebody's machine, which may be busy or gone. One that is slow is bypassed, like one that is down.
 
@@ -94,8 +95,10 @@ impl Peers {
     /// The reply of the best peer that answers in time, or `None` if this mount is to fetch the blob itself.
     pub(super) async fn ask(&self, blob: &BlobRef, request: &Request, trial: &Trial<'_>) -> Option<Reply> {
         let mut candidates = self.list.read().above(blob.id);
-        if candidates.is_empty() {
+        let mut request = request.clone();
+        if candidates.is_empty() && matches!(request, Request::Get(_)) {
             candidates.extend(self.former_supplier(blob).await);
+            request = Request::GetCached(blob.clone());
         }
         for (id, member) in candidates.iter().take(ATTEMPTS_MAX) {
             let began = Instant::now();

@@ -45,6 +45,8 @@ pub enum Request {
         /// The blob follows as after [`Request::Put`]. Otherwise the node fetches it.
         is_sent: bool,
     },
+    /// As [`Request::Get`], but fails unless the disk cache has the blob. Only for a mount that has just said so.
+    GetCached(BlobRef),
 }
 
 /// What a tenant sends instead of a bare [`Request`].
@@ -63,6 +65,7 @@ impl Request {
     pub fn blob(&self) -> Option<&BlobRef> {
         match self {
             Request::Get(blob)
+            | Request::GetCached(blob)
             | Request::Warm(blob, _)
             | Request::GetBlocks { blob, .. }
             | Request::Put(blob)
@@ -104,7 +107,7 @@ impl TenantRequest {
                 admitted.may_get(blob.id, self.voucher)
             }
             Request::AccessVersion => true,
-            Request::Status => false,
+            Request::Status | Request::GetCached(_) => false,
         };
         if is_allowed {
             Ok(())

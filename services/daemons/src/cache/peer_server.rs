@@ -36,7 +36,7 @@ type Loaded = OnceCell<Result<(Bytes, OwnedSemaphorePermit), String>>;
 enum Held {
     Nothing,
     Blob { _shared: Arc<Loaded> },
-    Blocks { _permit: OwnedSemaphorePermit },
+    Bytes { _permit: OwnedSemaphorePermit },
 }
 
 pub struct PeerServer {
@@ -106,6 +106,7 @@ impl PeerServer {
                 Ok((Reply::Warmed(self.counted.has(&blob)), Held::Nothing))
             }
             Request::Get(blob) if is_allowed => self.get(blob).await,
+            Request::GetCached(blob) if is_allowed => self.get_cached(blob).await,
             Request::GetBlocks { blob, start, end } if is_allowed => self.get_blocks(&blob, start..end).await,
             _ => Err("a mount answers only reads by the mounts of its region".into()),
         }
@@ -124,13 +125,24 @@ impl PeerServer {
         Ok((self.counted.count(is_hit, reply)?, Held::Blob { _shared: shared }))
     }
 
+    /// Shares no read with other requests, because one of those may be waiting for the very mount that asks.
+    async fn get_cached(&self, blob: BlobRef) -> Result<(Reply, Held), String> {
+        let cache = self.store.cache().ok_or("this mount has no disk cache")?.clone();
+        let wanted = blob.clone();
+        let read = async { Ok(tokio::task::spawn_blocking(move || cache.read(&wanted, 0..wanted.len_bytes)).await) };
+        let (data, permit) = self.within_budget(&blob, blob.len_bytes, read).await?;
+        let data = data.ok().flatten().ok_or("this mount no longer has the blob")?;
+        let reply = self.counted.count(true, Ok::<_, String>(Reply::Blob(data)))?;
+        Ok((reply, Held::Bytes { _permit: permit }))
+    }
+
     async fn get_blocks(&self, blob: &BlobRef, blocks: Range<u32>) -> Result<(Reply, Held), String> {
         // `blocks` is a range of bytes. They count twice, because encoding the reply copies them.
         let bytes = blocks.end.saturating_sub(blocks.start).saturating_mul(2);
         let (reply, permit) = self
             .within_budget(blob, bytes, self.counted.get_blocks(blob, blocks))
             .await?;
-        Ok((reply, Held::Blocks { _permit: permit }))
+        Ok((reply, Held::Bytes { _permit: permit }))
     }
 
     /// The place in which the present requests for a blob share it.

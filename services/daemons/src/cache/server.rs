@@ -354,6 +354,7 @@ impl Server {
                 .await
                 .map_or_else(Reply::Failed, Reply::Warmed),
             Request::Status => Reply::Status(self.blobs.usage()),
+            Request::GetCached(_) => Reply::Failed("only mounts answer from their caches alone".into()),
             Request::AccessVersion => Reply::AccessVersion(self.tenants.access.read().version),
             Request::Put(_) | Request::Copy { .. } => Reply::Failed("only tenants write through cache nodes".into()),
         })
