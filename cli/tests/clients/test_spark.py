@@ -23,6 +23,7 @@ from pyspark.sql import SparkSession
 spark = SparkSession.builder.getOrCreate()
 spark.range(0, 10, numPartitions=2).write.parquet(sys.argv[1])
 spark.range(0, {ROWS}, numPartitions={FILES}).write.mode("overwrite").parquet(sys.argv[1])
+assert spark.sparkContext.textFile(__file__).count() > 0
 print(spark.read.parquet(sys.argv[1]).count())
 """
 
@@ -48,7 +49,7 @@ def run_job(directory, settings, table, variables):
 
 def check_table(table):
     """Nothing but the table is left: no temporary directory, and no file of the first job."""
-    names = sorted(path.name for path in table.iterdir())
+    names = sorted(path.name for path in table.iterdir() if path.suffix != ".crc")
     assert names[0] == "_SUCCESS" and len(names) == 1 + FILES, names
     assert sorted(pyarrow.dataset.dataset(table).to_table()["id"].to_pylist()) == list(range(ROWS))
 
@@ -60,7 +61,9 @@ def test_table_on_a_mount(cluster, tmp_path):
 
 
 def test_table_through_s3a(far_gateway, bucket, files, tmp_path):
-    settings = settings_of("Through S3A").replace("http://127.0.0.1:9000", far_gateway.endpoint)
+    """With the mount's settings too, because users have one file of them."""
+    settings = settings_of("On a mount") + settings_of("Through S3A")
+    settings = settings.replace("http://127.0.0.1:9000", far_gateway.endpoint)
     run_job(tmp_path, settings, f"s3a://{bucket}/table", far_gateway.variables)
     check_table(files() / "table")
     assert json.loads((files() / "table/_SUCCESS").read_bytes())["committer"] == "magic"
