@@ -39,6 +39,23 @@ enum Held {
     Bytes { _permit: OwnedSemaphorePermit },
 }
 
+struct Answer {
+    reply: Reply,
+    _held: Held,
+}
+
+impl Answer {
+    fn holding(reply: Reply, held: Held) -> Answer {
+        Answer { reply, _held: held }
+    }
+}
+
+impl From<Reply> for Answer {
+    fn from(reply: Reply) -> Answer {
+        Answer::holding(reply, Held::Nothing)
+    }
+}
+
 pub struct PeerServer {
     store: BlobStore,
     counted: CountedStore,
@@ -88,7 +105,7 @@ impl PeerServer {
         };
 
         let answer = report_progress(&sender, self.progress.follow(self.answer(&peer, request))).await;
-        let (reply, _held) = answer.unwrap_or_else(|why| (Reply::Failed(why), Held::Nothing));
+        let Answer { reply, _held } = answer.unwrap_or_else(|why| Reply::Failed(why).into());
 
         let began = Instant::now();
         deliver(reply, &connection, &sender, &mut receiver).await;
@@ -96,15 +113,13 @@ impl PeerServer {
         self.progress.record(async { progress::credit(began) }).await;
     }
 
-    async fn answer(&self, peer: &PeerName, request: Request) -> Result<(Reply, Held), String> {
+    async fn answer(&self, peer: &PeerName, request: Request) -> Result<Answer, String> {
         // Even a read needs the right to put data into this cache: a request for a slice (a range of an imported
         // object) names the object whose bytes then enter the cache.
         let is_allowed = may_share(&self.cluster.borrow(), peer, self.store.local());
         match request {
-            Request::Status => Ok((Reply::Status(self.counted.usage()), Held::Nothing)),
-            Request::Warm(blob, Warm::Check) if is_allowed => {
-                Ok((Reply::Warmed(self.counted.has(&blob)), Held::Nothing))
-            }
+            Request::Status => Ok(Reply::Status(self.counted.usage()).into()),
+            Request::Warm(blob, Warm::Check) if is_allowed => Ok(Reply::Warmed(self.counted.has(&blob)).into()),
             Request::Get(blob) if is_allowed => self.get(blob).await,
             Request::GetCached(blob) if is_allowed => self.get_cached(blob).await,
             Request::GetBlocks { blob, start, end } if is_allowed => self.get_blocks(&blob, start..end).await,
@@ -112,7 +127,7 @@ impl PeerServer {
         }
     }
 
-    async fn get(&self, blob: BlobRef) -> Result<(Reply, Held), String> {
+    async fn get(&self, blob: BlobRef) -> Result<Answer, String> {
         let is_hit = self.counted.has(&blob);
         let shared = self.slot_of(&blob);
         let load = self.within_budget(&blob, blob.len_bytes, self.store.get(&blob, 0..blob.len_bytes));
@@ -122,27 +137,30 @@ impl PeerServer {
             .as_ref()
             .map(|(data, _)| Reply::Blob(data.clone()))
             .map_err(String::clone);
-        Ok((self.counted.count(is_hit, reply)?, Held::Blob { _shared: shared }))
+        Ok(Answer::holding(
+            self.counted.count(is_hit, reply)?,
+            Held::Blob { _shared: shared },
+        ))
     }
 
     /// Shares no read with other requests, because one of those may be waiting for the very mount that asks.
-    async fn get_cached(&self, blob: BlobRef) -> Result<(Reply, Held), String> {
+    async fn get_cached(&self, blob: BlobRef) -> Result<Answer, String> {
         let cache = self.store.cache().ok_or("this mount has no disk cache")?.clone();
         let wanted = blob.clone();
         let read = async { Ok(tokio::task::spawn_blocking(move || cache.read(&wanted, 0..wanted.len_bytes)).await) };
         let (data, permit) = self.within_budget(&blob, blob.len_bytes, read).await?;
         let data = data.ok().flatten().ok_or("this mount no longer has the blob")?;
         let reply = self.counted.count(true, Ok::<_, String>(Reply::Blob(data)))?;
-        Ok((reply, Held::Bytes { _permit: permit }))
+        Ok(Answer::holding(reply, Held::Bytes { _permit: permit }))
     }
 
-    async fn get_blocks(&self, blob: &BlobRef, blocks: Range<u32>) -> Result<(Reply, Held), String> {
+    async fn get_blocks(&self, blob: &BlobRef, blocks: Range<u32>) -> Result<Answer, String> {
         // `blocks` is a range of bytes. They count twice, because encoding the reply copies them.
         let bytes = blocks.end.saturating_sub(blocks.start).saturating_mul(2);
         let (reply, permit) = self
             .within_budget(blob, bytes, self.counted.get_blocks(blob, blocks))
             .await?;
-        Ok((reply, Held::Bytes { _permit: permit }))
+        Ok(Answer::holding(reply, Held::Bytes { _permit: permit }))
     }
 
     /// The place in which the present requests for a blob share it.
