@@ -258,14 +258,20 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         .collect();
     let buckets = count_buckets(cluster, &regions, sync)?;
 
+    // A command that was interrupted before a failover must be repeatable after it. Its intent already names the lost
+    // region, for which nobody waits any more.
+    let mut targets = change.targets().clone();
+    if !is_volume && intent.policy == new {
+        targets.retain(|region| !cluster.suspensions().affect(&[*region]));
+    }
     if sync > 0 {
         let mut tree_groups = vec![attr.home, attr.placement];
         if is_volume {
             tree_groups.extend(cluster.groups.iter().map(|group| group.id));
         }
-        prepare_sync(enforcer, plan, &change, regions, tree_groups).await?;
+        prepare_sync(enforcer, plan, &targets, regions, tree_groups).await?;
     } else {
-        check_targets(cluster, plan, &change).await?;
+        check_targets(cluster, plan, &targets).await?;
     }
 
     let mut kept_by_volume = Vec::new();
@@ -357,12 +363,8 @@ async fn volume_regions_beyond(client: &Client, top: &Attr, own: &InodePolicy) -
 }
 
 /// Fails unless each region that is to get copies can take them.
-async fn check_targets(cluster: &Cluster, plan: &Plan<'_>, change: &Change) -> Result {
-    for region in cluster
-        .regions
-        .iter()
-        .filter(|region| change.targets().contains(&region.number))
-    {
+async fn check_targets(cluster: &Cluster, plan: &Plan<'_>, targets: &Regions) -> Result {
+    for region in cluster.regions.iter().filter(|region| targets.contains(&region.number)) {
         if !region.is_in_use() {
             return Err(Failure::new(
                 ErrorKind::Conflict,
@@ -382,7 +384,7 @@ async fn check_targets(cluster: &Cluster, plan: &Plan<'_>, change: &Change) -> R
 async fn prepare_sync(
     enforcer: &Enforcer<'_>,
     plan: &Plan<'_>,
-    change: &Change,
+    targets: &Regions,
     mut regions: Vec<&Region>,
     mut groups: Vec<GroupId>,
 ) -> Result {
@@ -395,11 +397,11 @@ async fn prepare_sync(
 
     // A failover *suspends* the lost region: no writer waits for it. An edit may therefore leave it in the policy.
     let is_suspended = |region: &Region| cluster.suspensions().affect(&[region.number]);
-    regions.retain(|region| change.targets().contains(&region.number) || !is_suspended(region));
+    regions.retain(|region| targets.contains(&region.number) || !is_suspended(region));
 
     // Both checks come before any learner is added, so that a refusal changes no group.
     require_replicas(cluster, &Members::ask(client, cluster).await, &regions, &groups)?;
-    check_targets(cluster, plan, change).await?;
+    check_targets(cluster, plan, targets).await?;
 
     let operator = Operator {
         cluster,

@@ -148,3 +148,23 @@ pub fn link_without_global() -> Checked {
         &report["promises"],
     )
 }
+
+/// `doctor` may ask to repeat a command that was interrupted before a failover, and that names the lost region.
+pub fn policy_repeated_after_failover() -> Checked {
+    let mut fleet = two_regions()?;
+    let mount = Mount::start(&fleet.add_client(1)?, Durability::Call)?;
+    mount.make_directories("/eu/tree")?;
+    mount.make_directories("/eu/other")?;
+    let repeated = "data set /eu/tree --only us,eu --sync 1";
+    fleet.operator().must(repeated)?;
+
+    halt(&fleet.servers[0]);
+    let operator = fleet.operator();
+    operator.run(FAILOVER)?.expect(&[0, 6])?;
+    operator.run(repeated)?.expect(&[0])?;
+    // No new promise may rest on the lost region.
+    operator
+        .run("data set /eu/other --only us,eu --sync 1")?
+        .expect(&[9])
+        .map(drop)
+}

@@ -97,6 +97,8 @@ pub enum Scenario {
     LoggedFilesOfDeadMount,
     /// `data set --only` is killed at each of its steps
     KilledOnly,
+    /// A `data set` that names a region is repeated after that region's failover
+    PolicyRepeatedAfterFailover,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -134,6 +136,7 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::DeletionBesideOldReplica => returns::deletion_beside_old_replica(),
         Scenario::TwoAdditionsAtOnce => policies::two_additions_at_once(),
         Scenario::LoggedFilesOfDeadMount => policies::logged_files_of_dead_mount(),
+        Scenario::PolicyRepeatedAfterFailover => failovers::policy_repeated_after_failover(),
         Scenario::KilledOnly => policies::killed_only(),
     }
 }

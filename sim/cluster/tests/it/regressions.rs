@@ -80,6 +80,11 @@ fn nodes_finish_an_interrupted_only() {
 }
 
 #[test]
+fn policy_can_be_repeated_after_a_failover_of_one_of_its_regions() {
+    expect_pass("--scenario policy-repeated-after-failover");
+}
+
+#[test]
 fn new_promise_is_not_kept_while_learners_trail() {
     expect_safeguard(
         "--scenario promise-beside-trailing-learner",
