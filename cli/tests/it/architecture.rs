@@ -25,7 +25,11 @@ const CRATES: [(&str, &str, &[&str]); 23] = [
         "partition-replica",
         &["multicast", "checksum", "metadata", "net", "replica"],
     ),
-    ("client-core", "fs-client/core", &["multicast", "backoff", "metadata"]),
+    (
+        "client-core",
+        "fs-client/core",
+        &["multicast", "backoff", "blob", "metadata"],
+    ),
     (
         "fs-client",
         "fs-client",
